@@ -13,6 +13,7 @@ import decimal
 import enum
 import functools
 import math
+import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
@@ -22,9 +23,10 @@ import msgspec
 from sixfold_events import models, plain
 from sixfold_events.errors import DecodeError
 
-NUMBER_MASK = bytes.maketrans(b"123456789.", b"0" * 10)
-LONG_NUMBER = b"0" * 17
-"""A float can round a number only if its masked text contains this: 16 digits and a point."""
+_NUMBER_MASK = bytes.maketrans(b"123456789.E", b"0" * 10 + b"e")
+_LONG_NUMBER = b"0" * 17
+"""16 digits and a point, after the mask."""
+_TINY_NUMBER = re.compile(rb"e-000+(?:[\s,\]}]|$)")
 parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 """Keeps all digits of a number."""
 _EXACT_TYPES = frozenset({type(None), bool, int, str})
@@ -53,6 +55,12 @@ class _Place(enum.Enum):
     """Only those that the handler got. They keep their undeclared members, and the JSON of their fields."""
     NEW_MODEL = enum.auto()
     """A new one. It is how a handler removes members, and a shallow copy must do that at any depth."""
+
+
+def may_be_rounded(text: bytes) -> bool:
+    """Whether the JSON `text` may have a number that is too long or too small for a float."""
+    masked = text.translate(_NUMBER_MASK)
+    return _LONG_NUMBER in masked or (b"e-000" in masked and _TINY_NUMBER.search(masked) is not None)
 
 
 def collect(value: Any, source: bytes) -> Originals:

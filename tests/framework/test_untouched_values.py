@@ -231,6 +231,12 @@ async def test_a_long_number_keeps_its_digits(text, change):
     assert await run(declare(dict, change), source) == [change(exact) or exact]
 
 
+@pytest.mark.parametrize("text", ["1e-400", "-2.5E-0400", "1.2345678e-320"])
+async def test_a_number_that_is_too_small_for_a_float_keeps_its_digits(text):
+    outputs = await run(declare(dict, lambda value: value | {"seen": True}), *[b'{"n": %b}' % text.encode()] * 2)
+    assert outputs == [{"n": decimal.Decimal(text), "seen": True}] * 2
+
+
 async def test_a_long_number_is_a_float_and_an_equal_one_does_not_get_its_digits():
     declared = declare(dict, lambda order: {"type": type(order["rate"]).__name__, "rate": 1.0})
     (output,) = await run(declared, b'{"rate":1.0000000000000000001}')

@@ -38,8 +38,7 @@ def needs_originals(function: AnyFunction, records: Iterable[Record]) -> bool:
         return False
     if function.batch is not None or _forwards_models(function):
         return True
-    text = b" ".join([record.value or b"" for record in records])
-    return originals.LONG_NUMBER in text.translate(originals.NUMBER_MASK)
+    return originals.may_be_rounded(b" ".join([record.value or b"" for record in records]))
 
 
 def _has_models(hint: Any) -> bool:

@@ -96,10 +96,12 @@ class ThreadProcessor(RecordProcessor):
                 portal.close()
                 thread.cancel()
 
+        self._committer.threaded_runs += 1
         try:
             await asyncio.wait([thread], timeout=self._settings.time_slice_s)
         except asyncio.CancelledError as error:
             cancellation = error
+        self._committer.threaded_runs -= 1
         finished_count = self._add_finished(queue, calls)
         time_slice.records_left -= finished_count
         await self._attempt_each(slot, queue, [calls.last], wait_for_last, time_slice)
