@@ -109,6 +109,21 @@ def test_outputs_do_not_wait_for_the_few_commits_of_rows() -> None:
     simulation.run(scenario())
 
 
+def test_the_runs_of_a_thread_share_commits_and_a_blocked_thread_holds_none_back() -> None:
+    async def scenario() -> None:
+        async with run_function() as function:
+            function.committer.threaded_runs = 1
+            for _ in range(200):
+                function.handle()
+                await function.clock.sleep(0.01)
+            await function.clock.sleep(1)
+            assert function.committer.is_idle()
+        assert len(function.commits) < 50
+        assert max(function.published_s[key] - handled_s for key, handled_s in function.handled_s.items()) < 0.15
+
+    simulation.run(scenario())
+
+
 def test_handlers_read_their_rows_until_the_checkpoint() -> None:
     async def scenario() -> None:
         async with run_function() as function:

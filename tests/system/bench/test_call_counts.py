@@ -18,19 +18,19 @@ KEYS = 50
 QUICK = ("map", "map-plain", "total", "total-plain")
 CALLS_MAX = {
     "map": 34,
-    "map-plain": 36,
-    "total": 63,
-    "total-plain": 63.5,
-    "total-eos": 63,
-    "total-eos-plain": 63.5,
-    "join": 61.5,
-    "join-plain": 62.5,
-    "tumbling": 89,
-    "tumbling-plain": 89,
-    "hopping": 114,
-    "hopping-plain": 114,
-    "rekey": 165,
-    "rekey-plain": 164,
+    "map-plain": 30,
+    "total": 60,
+    "total-plain": 52.5,
+    "total-eos": 60,
+    "total-eos-plain": 52.5,
+    "join": 58,
+    "join-plain": 52,
+    "tumbling": 85,
+    "tumbling-plain": 78,
+    "hopping": 111,
+    "hopping-plain": 103,
+    "rekey": 152,
+    "rekey-plain": 155,
 }
 """Lower a limit when a change saves calls. Never raise one. `total-def` needs real time; see `test_thread_processor.py`."""
 
