@@ -7,6 +7,7 @@ import contextlib
 import contextvars
 import functools
 import inspect
+import operator
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent import futures
 from typing import Any, cast
@@ -58,6 +59,14 @@ def to_argument(function: AnyFunction, event: Any) -> Any:
     if isinstance(event, list):
         return [to_argument(function, item) for item in event]
     return None if function.takes_none and isinstance(event, Tombstone) else plain.get_value(event)
+
+
+def select_to_argument(function: AnyFunction) -> Callable[[Any], Any] | None:
+    """Returns the cheapest form of `to_argument`; None if the handler takes each event as it is."""
+    if not (function.plain_inputs or function.takes_none):
+        return None
+    is_always_plain = all(map(plain.is_plain, function.on)) and not function.tombstones and function.batch is None
+    return operator.attrgetter("value") if is_always_plain else functools.partial(to_argument, function)
 
 
 async def call_handler(event: Any, effects: Effects | BatchEffects, submit: Submit) -> Any:
