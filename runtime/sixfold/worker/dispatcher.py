@@ -24,7 +24,7 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.worker import executor, queues, retry
 from sixfold.worker.batch_processor import BatchProcessor
 from sixfold.worker.committer import Committer
-from sixfold.worker.event_time.processor import TimeOrderedProcessor
+from sixfold.worker.event_time.processor import TimeOrderedProcessor, TimeOrderedThreadProcessor
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.extension import Extension, ExtensionProcessor
 from sixfold.worker.key_by_processor import KeyByProcessor
@@ -115,7 +115,8 @@ class Dispatcher:
         self._handler_ended = asyncio.Event()
         create_processor: Callable[..., Processor] = RecordProcessor if function.batch is None else BatchProcessor
         if triggers is not None:
-            create_processor = functools.partial(TimeOrderedProcessor, triggers=triggers)
+            time_ordered = TimeOrderedThreadProcessor if takes_runs(function, process) else TimeOrderedProcessor
+            create_processor = functools.partial(time_ordered, triggers=triggers)
         elif isinstance(function, KeyByFunction):
             create_processor = KeyByProcessor
         elif extension is not None:

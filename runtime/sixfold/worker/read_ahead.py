@@ -42,9 +42,9 @@ class ReadAhead:
         self._copartitioning = copartitioning
         self._retry_topic = retry_topic
         self._has_ciphertext = not function.raw_topics and encryption.has_encrypted_fields(function.on)
-        self._needs_causes = bool(function.emits) and not (
-            function.raw_topics or function.broadcast_types or function.windows
-        )
+        # Handlers with windows rarely emit. But an output without a cause would end the run of a thread.
+        may_emit = bool(function.emits) and (function.has_plain_code or not function.windows)
+        self._needs_causes = may_emit and not (function.raw_topics or function.broadcast_types)
         self._needs_digests = function.skips_duplicates
         self._fixed_bytes = outputs.estimate_fixed_bytes(function)
 

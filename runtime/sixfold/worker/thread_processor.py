@@ -24,9 +24,10 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal, SyncContext
 from sixfold.outcomes import DELETION, Skip
 from sixfold.process import Process
-from sixfold.state.row_cache import Tables
+from sixfold.state.window_store import ThreadTables
 from sixfold.worker import call_limits, django_connections, handler_call, retry
 from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.partition import Partition
 from sixfold.worker.queues import RecordQueue
 from sixfold.worker.record_processor import RecordProcessor, TimeSlice
 from sixfold.worker.run import RUN_BYTES_MAX, Attempt, Results
@@ -34,14 +35,15 @@ from sixfold.worker.run import RUN_BYTES_MAX, Attempt, Results
 
 def takes_runs(function: AnyFunction, process: Process) -> bool:
     """Whether nothing must happen in the event loop between two calls. With other orderings, a call would delay other keys."""
-    needs_loop = function.windows or any(map(is_async, function.around)) or call_limits.has_limit(function.handler)
-    return function.has_plain_code and function.ordering == "partition" and not needs_loop and process.tracing is None
+    needs_loop = any(map(is_async, function.around)) or call_limits.has_limit(function.handler)
+    is_sequential = function.ordering in ("partition", "time")
+    return function.has_plain_code and is_sequential and not needs_loop and process.tracing is None
 
 
 class _Calls:
     """What the thread and the event loop share during one run. Of a finished call, only its results stay."""
 
-    def __init__(self, slot: WorkerSlot, portal: Portal, rows: Tables) -> None:
+    def __init__(self, slot: WorkerSlot, portal: Portal, rows: ThreadTables) -> None:
         self.slot = slot
         self.portal = portal
         self.lock = threading.Lock()
@@ -62,21 +64,28 @@ class ThreadProcessor(RecordProcessor):
     async def _attempt_ordinary(self, slot: WorkerSlot, queue: RecordQueue, count: int, time_slice: TimeSlice) -> None:
         events = [event for event, _, _ in queue.runs[0].decoded[:count]]
         before_deletion = list(itertools.takewhile(functools.partial(operator.is_not, DELETION), events))
+        started_count = 0
         if len([event for event in before_deletion if type(event) is not Skip]) > 1:
-            count = await self._attempt_in_thread(slot, queue, len(before_deletion), time_slice)
-        else:
+            started_count = await self._attempt_in_thread(slot, queue, len(before_deletion), time_slice)
+        if not started_count:
             await super()._attempt_ordinary(slot, queue, count, time_slice)
-        self._run_records_max = 2 * count
+        self._run_records_max = 2 * (started_count or count)
+
+    def _select_calls(self, partition: Partition, attempts: Iterator[Attempt]) -> Iterator[Attempt]:
+        """Returns those that the thread may call in a row. It asks for the next one after each call."""
+        return (attempt for attempt in attempts if type(attempt.event) is not Skip)
 
     async def _attempt_in_thread(self, slot: WorkerSlot, queue: RecordQueue, count: int, time_slice: TimeSlice) -> int:
-        """Handles as many of the first `count` records as the thread gets to. Returns the length of that run."""
+        """Handles as many of the first `count` records as the thread gets to. Returns their number, which can be 0."""
         run = queue.runs[0]
         slot.partitions = (run.partition,)
         portal = Portal(await self._process.resources.get(FunctionResources))
-        calls = _Calls(slot, portal, Tables(run.partition.tables))
-        attempts = self._create_attempts(slot, run, count, calls.rows)
-        waiting = (attempt for attempt in attempts if type(attempt.event) is not Skip)
-        self._begin(calls, next(waiting))
+        rows = ThreadTables(run.partition.tables, self._function.windows, run.partition.tp.partition)
+        calls = _Calls(slot, portal, rows)
+        waiting = self._select_calls(run.partition, self._create_attempts(slot, run, count, rows))
+        if (first := next(waiting, None)) is None:
+            return 0
+        self._begin(calls, first)
         # A call that has timed out is always the last.
         deadline_s = min(time_slice.deadline_s, calls.starts_s[0] + self._function.timeout_s)
         submit = functools.partial(self._executor.submit, slot)
@@ -145,6 +154,8 @@ class ThreadProcessor(RecordProcessor):
                     return None
                 calls.size_bytes += attempt.size_bytes
                 attempt.stage_rows(calls.rows)
+                for changes in attempt.windows:
+                    calls.rows.stage_windows(changes)
                 if attempt.emitted:
                     calls.drafts.append(attempt.draft())
                 if observes_keys:
@@ -165,7 +176,7 @@ class ThreadProcessor(RecordProcessor):
                     self._counters.skips.add(event, record)
                 else:
                     digests += own_digests
-            results = Results((), calls.rows.pop_writes(), calls.size_bytes)
+            results = Results((), calls.rows.pop_writes(), calls.size_bytes, None, calls.rows.list_window_changes())
             self._run.add(run.partition, run.records, results, digests, calls.drafts)
         self._run.durations_s += [end_s - start_s for start_s, end_s in itertools.pairwise(calls.starts_s)]
         return count

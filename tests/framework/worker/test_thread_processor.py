@@ -19,7 +19,7 @@ from tests.support.examples import seeds
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Context, PermanentError, Retry, SyncContext, Tumbling, function
+from sixfold import Context, Hopping, PermanentError, Retry, Session, SyncContext, Tumbling, function
 from sixfold.bus.base import NewRecord
 from sixfold.invocation import effects
 from sixfold.invocation.sync_context import Portal
@@ -186,6 +186,64 @@ async def test_a_plain_handler_has_the_results_of_an_async_one(seed: int) -> Non
             )
     assert results[0] == results[1]
     assert calls[0] == calls[1]
+
+
+def to_sum(window: Any) -> dict[str, Any]:
+    return {"key": window.key, "start_ms": window.start_ms, "sum": window.value}
+
+
+@pytest.mark.parametrize("seed", seeds(9))
+async def test_windows_close_between_the_same_records_for_a_plain_handler_and_for_an_async_one(seed: int) -> None:
+    rng = random.Random(seed)
+    common = {"name": "sums", "grace_s": 0.5, "initial": 0, "add": operator.add, "result": to_sum}
+    common["idle_s"] = rng.choice([None, 1])
+    sums = rng.choice(
+        [
+            Tumbling(size_s=2, **common),
+            Hopping(size_s=2, step_s=1, **common),
+            Session(gap_s=0.1, merge=operator.add, **common),
+        ]
+    )
+    time_ms = int(ManualClock().now() * 1000) - 60_000
+    records = []
+    for number in range(600):
+        time_ms += rng.randrange(1, 40)
+        command = {"number": number, "at_ms": time_ms - rng.choice([0] * 30 + [400, 3_000])}
+        command["action"] = rng.choice(["add"] * 60 + ["get", "reject", "filtered"])
+        key = rng.choice([b"ada", b"ada", b"bob"])
+        records.append(NewRecord("numbers", json.dumps(command).encode(), key, timestamp_ms=time_ms))
+    options = {**OPTIONS, "windows": sums, "filter": {"value": {"action": [{"anything-but": ["filtered"]}]}}}
+
+    def report(command: dict[str, Any], total: int, open_windows: list[Any]) -> dict[str, Any]:
+        if command["action"] == "reject":
+            raise PermanentError("rejected")
+        return {"number": command["number"], "total": total, "open": [list(window) for window in open_windows]}
+
+    @function(**options)
+    def plain(command: dict[str, Any], ctx: SyncContext) -> dict[str, Any]:
+        total = ctx.window(sums).add(ctx.key, command["at_ms"], 1)
+        return report(command, total, ctx.window(sums).get(ctx.key) if command["action"] == "get" else [])
+
+    @function(**options)
+    async def reference(command: dict[str, Any], ctx: Context) -> dict[str, Any]:
+        total = await ctx.window(sums).add(ctx.key, command["at_ms"], 1)
+        return report(command, total, await ctx.window(sums).get(ctx.key) if command["action"] == "get" else [])
+
+    results = []
+    limits = dataclasses.replace(LIMITS, time_slice_s=HANG_TIMEOUT_S)
+    with mock.patch.object(HandlerExecutor, "submit", autospec=True, side_effect=HandlerExecutor.submit) as submit:
+        for declared in (plain, reference):
+            async with Harness(declared, clock=ManualClock(), limits=limits) as harness:
+                await harness.stop()
+                await harness.publish_records(*records)
+                harness.start()
+                await harness.until_idle()
+                outputs = [(record.key, record.value) for record in await harness.records("counts")]
+                letters = sorted((letter.partition, letter.offset) for letter in await harness.dead_letters(declared))
+                results.append((sorted(outputs, key=operator.itemgetter(0)), letters))
+    assert results[0] == results[1]
+    assert any(b"sum" in value for _, value in outputs)
+    assert submit.call_count < len(records) / 3
 
 
 SUMS = Tumbling(name="sums", size_s=1, grace_s=0, initial=0, add=operator.add)
