@@ -250,6 +250,21 @@ def metric_names() -> str:
             "# Metrics",
             "The gateway serves these at `/metrics`. See [monitoring](../operations/monitoring.md).",
             table(("metric", "type", "description"), rows),
+            "## Metrics of handlers",
+            (
+                "Each process reports the default registry of `prometheus_client`, if its code has imported that library.\n\n"
+                "- Counters, histograms and summaries are summed over the processes, including those that have ended. A "
+                "series begins at zero again once the newest report of no process has it. The port of `sixfold run` has "
+                "the sums of its own processes since its start.\n"
+                "- Gauges, `Info` and `Enum` get the label `process`, unless they have one, and end with their process. "
+                "Those of a `cpu_bound` function are summed over the child processes of each worker.\n"
+                "- A name that begins with `sixfold_` or is not ASCII is left out, and so is a gauge histogram. If the "
+                "metrics of a process exceed 250 kB, about 2,000 series, the largest metric is left out. If a collector "
+                "raises an error, the previous values stay. The log has a warning with the action `metrics.left_out`.\n"
+                "- If two processes give one name different types, only one type is served.\n"
+                "- Not served: the library's metrics of the process and of Python, `_created`, exemplars, and the metrics "
+                "of functions that were created through Lambda's API."
+            ),
             "## Skipped records",
             (
                 "`sixfold_function_skipped_total` counts the records that were left out, by `reason`. For `other_type`, "

@@ -10,7 +10,7 @@ import sys
 
 from sixfold.errors import UsageError
 
-_GATEWAY = ("cryptography", "httptools", "starlette", "uvicorn")
+_GATEWAY = ("cryptography", "httptools", "prometheus_client", "starlette", "uvicorn")
 MODULES = {
     "gateway": _GATEWAY,
     "services": (

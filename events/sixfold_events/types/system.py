@@ -106,7 +106,20 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process"):
+class SampleReport(msgspec.Struct, frozen=True, kw_only=True):
+    """One value of a metric that a handler keeps with `prometheus_client`."""
+
+    metric: str
+    kind: str
+    """Its type in that library, for example `counter`."""
+    help: str
+    suffix: str
+    """What follows `metric` in the name of the series, for example `_bucket`."""
+    labels: dict[str, str]
+    value: float
+
+
+class ProcessMetricsReported(Event, topic="system.processes", key="process", version=2):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer
@@ -133,6 +146,8 @@ class ProcessMetricsReported(Event, topic="system.processes", key="process"):
     """The id of the released version that the process runs; empty if it was not released."""
     priority: int = 0
     """The priority of its workers in their consumer groups. It rises with each step of a release."""
+    samples: list[SampleReport] = msgspec.field(default_factory=list)
+    """The metrics of its handlers. A gateway has the counts of replaced processes here, for the next gateway."""
 
 
 class ScheduleFired(Event, topic="system.schedule", key="function"):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 
 import msgspec
 import structlog
@@ -29,6 +30,7 @@ from sixfold.gateway.function_status import (
 )
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
+from sixfold.telemetry import handler_metrics
 from sixfold.worker.pause import PauseReader
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
@@ -49,14 +51,23 @@ class FunctionMonitor:
     """Determines the status of all functions from the reports of their processes and from their lag."""
 
     def __init__(
-        self, process: Process, catalog: Catalog, *, cache_ttl_s: float = STATUS_CACHE_TTL_S, is_scoped: bool = False
+        self,
+        process: Process,
+        catalog: Catalog,
+        *,
+        cache_ttl_s: float = STATUS_CACHE_TTL_S,
+        is_scoped: bool = False,
+        is_own: Callable[[ProcessMetricsReported], bool] = lambda _: True,
     ) -> None:
         """Creates the monitor. It caches the computed status of the functions for `cache_ttl_s` seconds.
 
-        With `is_scoped`, it ignores the functions on the bus that are not in `catalog`.
+        With `is_scoped`, it ignores the functions on the bus that are not in `catalog`. `is_own` selects the reports
+        whose handlers' metrics it sums.
         """
         self.is_scoped = is_scoped
         self.reports = ProcessReports()
+        self.handler_sums = handler_metrics.Sums()
+        self._is_own = is_own
         self._process = process
         self._catalog = catalog
         self._cache_ttl_s = cache_ttl_s
@@ -218,10 +229,18 @@ class FunctionMonitor:
 
     def _add_report(self, record: bus.Record, *, is_history: bool) -> None:
         clock = self._process.clock
+        if record.value is None:
+            self.handler_sums.add((record.key or b"").decode(errors="replace"), 0, ())
         with contextlib.suppress(DecodeError):
             report = self._process.registry.decode_as(ProcessMetricsReported, record.value, record.headers)
             if not isinstance(report, ProcessMetricsReported):
                 return
+            if report.functions and self._is_own(report):
+                self.handler_sums.add(report.process, report.started_at_ms, report.samples)
+            elif (
+                report.samples and is_history and not self.is_scoped
+            ):  # of a gateway, which saw what compaction deletes
+                self.handler_sums.ended = report.samples
             if self.is_scoped:
                 functions = [entry for entry in report.functions if entry.function in self._catalog.functions]
                 report = msgspec.structs.replace(report, functions=functions)

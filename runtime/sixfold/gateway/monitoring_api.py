@@ -25,10 +25,10 @@ from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.supervisor import control
-from sixfold.telemetry import metrics
+from sixfold.telemetry import handler_metrics, metrics
 from sixfold.topics import REPORTS
 from sixfold.worker import runner
-from sixfold_events.types.system import CountReport, ProcessMetricsReported
+from sixfold_events.types.system import CountReport, ProcessMetricsReported, SampleReport
 
 _BUS_WAIT_S = 2.0
 _SUPERVISOR_WAIT_S = 2.0
@@ -73,9 +73,11 @@ class MonitoringApi:
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
         self._list_own_processes = gateway.list_own_processes
-        self.monitor = FunctionMonitor(gateway.process, catalog, is_scoped=gateway.list_own_processes is not None)
+        self.monitor = FunctionMonitor(
+            gateway.process, catalog, is_scoped=gateway.list_own_processes is not None, is_own=self._is_own
+        )
         """Provides the current status of the functions."""
-        self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts)
+        self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts, samples=self._collect_ended)
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
         gateway.on_start.append(self.monitor.start)
@@ -201,7 +203,27 @@ class MonitoringApi:
             for source_samples in await asyncio.gather(*map(self._collect_samples, self._sources)):
                 samples.extend(source_samples)
         source_metrics = [metric for source in self._sources for metric in source.metrics]
-        return PlainTextResponse(metrics.render(samples, source_metrics), media_type=metrics.CONTENT_TYPE)
+        text = metrics.render(samples, source_metrics, self._list_handler_samples(reports))
+        return PlainTextResponse(text, media_type=metrics.CONTENT_TYPE)
+
+    def _list_handler_samples(self, reports: Iterable[ProcessMetricsReported]) -> list[SampleReport]:
+        """Returns the sums of the counters, and the gauges of each running process. Their sum may mean nothing."""
+        gauges = handler_metrics.sum_by_series(
+            msgspec.structs.replace(sample, labels={"process": report.process, **sample.labels})
+            for report in reports
+            for sample in report.samples
+            if not handler_metrics.is_summed(sample)
+        )
+        return [*filter(handler_metrics.is_summed, self.monitor.handler_sums.list_samples()), *gauges.values()]
+
+    async def _collect_ended(self) -> list[SampleReport]:
+        return handler_metrics.select_reportable(self.monitor.handler_sums.ended)
+
+    def _is_own(self, report: ProcessMetricsReported) -> bool:
+        return self._list_own_processes is None or any(
+            (runner.format_reporter_name(process.name), process.pid) == (report.process, report.pid)
+            for process in self._list_own_processes()
+        )
 
     def list_own_reports(self, processes: Sequence[control.ProcessStatus]) -> list[ProcessMetricsReported]:
         """Returns the newest metrics report of each of `processes` that has a recent one."""

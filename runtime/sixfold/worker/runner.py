@@ -15,7 +15,7 @@ import faulthandler
 import os
 import random
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Self
 
 import structlog
@@ -44,6 +44,7 @@ from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.copartitioning import CopartitioningError
 from sixfold.state.journal import Journal
+from sixfold.telemetry import handler_metrics
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topics import checks as topic_checks
 from sixfold.worker import retry, start_offsets, topic_monitor
@@ -53,7 +54,7 @@ from sixfold.worker.pause import PausedError, PauseReader
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events import Event
-from sixfold_events.types.system import CountReport, ProcessMetricsReported
+from sixfold_events.types.system import CountReport, ProcessMetricsReported, SampleReport
 
 if TYPE_CHECKING:
     from sixfold.catalog import Catalog
@@ -253,6 +254,7 @@ class Reporter:
         *,
         refresh: Callable[[], None] = lambda: None,
         counts: Callable[[], list[CountReport]] = list,
+        samples: Callable[[], Awaitable[list[SampleReport]]] = handler_metrics.collect,
         settings: WorkerSettings = DEFAULT,
     ) -> None:
         self._process = process
@@ -260,6 +262,7 @@ class Reporter:
         self._counters = counters
         self._refresh = refresh
         self._counts = counts
+        self._samples = samples
         self._settings = settings
         self._interval_s = CANARY_INTERVAL_S if settings.placement.is_partial else INTERVAL_S
         self._started_at_ms = clocks.now_ms(process.clock)
@@ -293,12 +296,14 @@ class Reporter:
             await self._report(stopped=stopped)
 
     async def _report(self, *, stopped: bool) -> None:
+        samples = await self._samples()
         self._refresh()
         functions = [counters.report() for counters in self._counters]
         counts = [*self._counts(), *(count for counters in self._counters for count in counters.report_counts())]
         now = self._process.clock.monotonic()
         last = self.last
-        is_unchanged = last is not None and (last.functions, last.counts, last.stopped) == (functions, counts, stopped)
+        content = (functions, counts, samples, stopped)
+        is_unchanged = last is not None and (last.functions, last.counts, last.samples, last.stopped) == content
         if is_unchanged and now - self._last_s < HEARTBEAT_S:
             return
         event = ProcessMetricsReported(
@@ -312,6 +317,7 @@ class Reporter:
             batch_bounds=list(BATCH_BOUNDS),
             functions=functions,
             counts=counts,
+            samples=samples,
             released_version=self._settings.version,
             priority=self._settings.placement.priority,
         )

@@ -305,7 +305,7 @@ def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_depl
     assert cloud.wait_for_status(waiting, "Stopped")["errorInformation"]["code"] == "DEPLOYMENT_PREEMPTED"
     token = credentials.read_token(credentials.bootstrap(cloud.system.data_dir))
     expected = (
-        r'^sixfold_deployments\{status="Queued"\} 1$',
+        r'^sixfold_deployments\{status="Queued"\} 1\.0$',
         r'^sixfold_deployment_instances\{status="InProgress"\} [1-9]',
         rf'^sixfold_deployment_duration_seconds\{{.*"{names["deploymentGroupName"]}".*\}} [0-9]',
     )

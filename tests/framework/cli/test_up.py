@@ -341,7 +341,7 @@ def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(si
 
     def are_all_counted() -> bool:
         with client(sixfold) as http:  # a new connection, so either gateway answers
-            counts = re.findall(r'requests_total\{method="POST",status="200",.*\} (\d+)', http.get("/metrics").text)
+            counts = re.findall(r'requests_total\{method="POST",.*,status="200"\} (\d+)', http.get("/metrics").text)
         totals.append(sum(map(int, counts)))
         return len(counts) == 2 and totals.count(1 + 12 + 12 + 3) >= 6
 

@@ -113,23 +113,23 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway
 
     async def reported() -> str:
         text = (await gateway.operator.get("/metrics")).text
-        return text if "sixfold_function_records_total" in text and 'partition="0"} 1' in text else ""
+        return text if "sixfold_function_records_total" in text and f'partition="0",topic="{topic}"}} 1' in text else ""
 
     text = await waiting.eventually(reported, "the report is folded in")
     labels = f'function="{function.name}",process="p"'
-    assert set(text.splitlines()) >= {
+    assert {line.removesuffix(".0") for line in text.splitlines()} >= {
         f"sixfold_function_records_total{{{labels}}} 7",
         f"sixfold_function_failures_total{{{labels}}} 2",
-        f'sixfold_function_duration_seconds_bucket{{{labels},le="1"}} 5',
-        f'sixfold_function_duration_seconds_bucket{{{labels},le="+Inf"}} 6',
+        f'sixfold_function_duration_seconds_bucket{{function="{function.name}",le="1",process="p"}} 5',
+        f'sixfold_function_duration_seconds_bucket{{function="{function.name}",le="+Inf",process="p"}} 6',
         f"sixfold_function_duration_seconds_sum{{{labels}}} 1.25",
         f"sixfold_function_duration_seconds_count{{{labels}}} 6",
-        f'sixfold_function_lag_records{{function="{function.name}",topic="{topic}",partition="0"}} 1',
+        f'sixfold_function_lag_records{{function="{function.name}",partition="0",topic="{topic}"}} 1',
         f"sixfold_function_breaker_state{{{labels}}} 2",
         f"sixfold_function_breaker_openings_total{{{labels}}} 3",
         f"sixfold_function_batch_records_sum{{{labels}}} 5",
         f'sixfold_function_stalled{{function="{function.name}"}} 0',
-        'sixfold_gateway_requests_total{method="GET",status="401",process="gateway"} 1',
+        'sixfold_gateway_requests_total{method="GET",process="gateway",status="401"} 1',
         "sixfold_bus_up 1",
     }
     assert 'process="ended"' not in text
@@ -192,7 +192,7 @@ async def test_metrics_show_a_volume_without_running_nodes(gateway: RunningGatew
     )
     text = (await gateway.operator.get("/metrics")).text
     assert 'sixfold_volume_writable{volume="default"} 0' in text
-    assert 'sixfold_volume_node_up{volume="default",node="a1",zone="a"} 0' in text
+    assert 'sixfold_volume_node_up{node="a1",volume="default",zone="a"} 0' in text
 
     async def fails() -> list[metrics.Sample]:
         raise errors.SixfoldError("no")
@@ -206,8 +206,8 @@ def test_each_metric_has_a_description_and_escaped_labels() -> None:
     assert metrics.render(samples).splitlines() == [
         f"# HELP sixfold_process_up {metrics.PROCESS_UP.help}",
         "# TYPE sixfold_process_up gauge",
-        'sixfold_process_up{process="a\\"b\\\\c\\nd"} 1',
-        'sixfold_process_up{process="e"} 1',
+        'sixfold_process_up{process="a\\"b\\\\c\\nd"} 1.0',
+        'sixfold_process_up{process="e"} 1.0',
     ]
 
 

@@ -137,7 +137,7 @@ async def test_the_sender_of_a_presigned_url_counts_as_unauthenticated(
     host, _, query = request.url.removeprefix("http://").partition("/")
     async with connected(gateway) as connection, contextlib.AsyncExitStack() as stack:
         assert (await connection.exchange(f"GET /{query} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()))[0] == 200
-        assert 'method="GET",status="200"' in (await gateway.operator.get("/metrics")).text
+        assert 'method="GET",process="gateway",status="200"' in (await gateway.operator.get("/metrics")).text
         for _ in range(connections_max):
             await stack.enter_async_context(connected(gateway))
         await wait_until_received(gateway)

@@ -199,9 +199,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             await deliver(harness, *(Note(number=number) for number in range(250)))
         await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
         page = metrics.render(metrics.to_samples(await harness.emitted(ProcessMetricsReported)))
-        skip_counts = re.findall(
-            r"^sixfold_function_skipped_total\{.*reason=(.*),process.*\} (\d+)$", page, re.MULTILINE
-        )
+        skip_counts = re.findall(r"^sixfold_function_skipped_total\{.*reason=(.*)\} (\d+)\.0$", page, re.MULTILINE)
         assert dict(skip_counts) == {
             '"duplicate"': "1",
             '"tombstone"': "1",
@@ -209,7 +207,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             '"other_type",type="order.cancelled"': "1",
             '"other_type",type="note"': "250",
         }
-        assert re.findall(r"^sixfold_function_(records|handled)_total.* (\d+)$", page, re.MULTILINE) == [
+        assert re.findall(r"^sixfold_function_(records|handled)_total.* (\d+)\.0$", page, re.MULTILINE) == [
             ("records", "257"),
             ("handled", "2"),
         ]
