@@ -45,8 +45,8 @@ class Price(Event, topic="options.prices", key="id", compact=True):
 def ignore(event: Sale, ctx: Context) -> None: ...
 
 
-def test_function_has_at_most_24_parameters() -> None:
-    assert len(inspect.signature(function).parameters) <= 24
+def test_function_has_at_most_25_parameters() -> None:
+    assert len(inspect.signature(function).parameters) <= 25
 
 
 def test_function_needs_no_parentheses() -> None:

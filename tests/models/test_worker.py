@@ -11,6 +11,11 @@ HOT_KEY_CASES = {
     "parked-keys-ignored": [1, 4],
     "parked-topics-not-merged": [1, 7],
     "ids-expire-while-waiting": [166, 367],
+    "key-rate-restarts": [13],
+    "key-never-paused": [2],
+    "key-calls-uncounted": [2],
+    "original-key-ignored": [2],
+    "overtaking-not-stored": [53],
 }
 """Seeds that find a planted fault."""
 

@@ -25,6 +25,7 @@ from sixfold import (
     EffectivelyOnce,
     Event,
     ExactlyOnce,
+    PerKey,
     PermanentError,
     Retry,
     TableSpec,
@@ -38,6 +39,7 @@ from sixfold.declaration.functions import AnyFunction, Delivery, Ordering
 from sixfold.state import timers
 from sixfold.telemetry.outcome_counts import OutcomeCounts
 from sixfold.testing import LIMITS, Faults, Harness, faults
+from sixfold.worker import key_limits
 from sixfold.worker.runner import FunctionRunner
 from sixfold.worker.settings import WorkerSettings
 
@@ -54,6 +56,10 @@ RATE_EVERY = 7
 """One seed in this many has a rate limit, so its faults also hit calls that wait for a permit."""
 HOT_KEYS_EVERY = 3
 """One seed in this many has a slow key with a backlog, and limits at which that key is parked."""
+PER_KEY_EVERY = 11
+"""Two seeds in this many have `per_key=`."""
+PAUSE_S = 0.4
+"""The `delay_s` of each TemporaryError, with `per_key=`."""
 SHORT_DEDUPE_S = 40.0
 """With a hot key. Each duplicate is published within this time after its original, but may wait much longer."""
 ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
@@ -84,10 +90,16 @@ class Step(NamedTuple):
     """What is special about its record, if no handler may complete it."""
     id_of: int | None = None
     """The number of the step whose event id it repeats."""
+    tenant: str = ""
+    """Its key after `key_by=`, if several calls of a key can run at once."""
 
     @property
     def record_key(self) -> str | None:
         return self.key.partition("/")[0] if self.has_key else None
+
+    @property
+    def limited_key(self) -> str | None:
+        return self.key.upper() if self.stray == "wrong key" else self.tenant or self.record_key
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,6 +121,7 @@ class Program:
     has_key_by: bool = False
     standby: bool = False
     rate: str | None = None
+    per_key: PerKey | None = None
     switches_ordering: bool = False
     """Whether a worker that follows a crash or a stop may have ordering "partition" instead of "key"."""
     dedupe_s: float = LATER.total_seconds()
@@ -122,6 +135,10 @@ class Program:
     @property
     def has_strays(self) -> bool:
         return any(step.stray for step in self.steps)
+
+    @property
+    def has_tenants(self) -> bool:
+        return any(step.tenant for step in self.steps)
 
     @property
     def fails_whole_batches(self) -> bool:
@@ -171,6 +188,53 @@ def draw_program(seed: int, rng: random.Random) -> Program:
     if seed % HOT_KEYS_EVERY == 1:
         return add_hot_key(program, rng)
     return order_by_key(program, rng) if has_keyed_tables else program
+
+
+def has_key_limits(seed: int) -> bool:
+    return seed % PER_KEY_EVERY in (2, 9)
+
+
+def add_key_limits(program: Program, rng: random.Random) -> Program:
+    """Gives a program `per_key=`. Without tables, most get tenants whose calls overlap, and limits that park them."""
+    rate = rng.choice([None, "5/s", "50/s"])
+    retry = dataclasses.replace(program.retry, mode="in_place")
+    drawn_faults = dataclasses.replace(program.faults, slow_handler=0)  # it would hide when a call has started
+    program = dataclasses.replace(
+        program, ordering="key", batch=None, raises=True, retry=retry, switches_ordering=False, faults=drawn_faults
+    )
+    if program.has_tables or rng.random() < 0.15:
+        return dataclasses.replace(program, per_key=PerKey(rate=rate))
+    program = dataclasses.replace(program, topics=1)
+    steps: list[Step] = []
+    for first in (0, 100, 200):
+        drawn = [step for step in draw_steps(program, rng) if step.error != "broken"]
+        replacements = {}
+        for step in dict.fromkeys(drawn):
+            tenant = rng.choice("xxxxyz")
+            has_key = rng.random() < 0.6
+            key = tenant + (step.key if has_key else str(first + step.number))
+            call_s = rng.choice([0, 0.01, 0.1, 1.0])
+            replacements[step] = step._replace(
+                number=first + step.number, key=key, has_key=has_key, tenant=tenant, call_s=call_s
+            )
+        repeats = [step for step in drawn if replacements[step].has_key and program.delivery == "effectively-once"]
+        steps += [replacements[step] for step in (*replacements, *repeats[:2])]
+    settings = dataclasses.replace(
+        program.settings,
+        backlog_records_max=rng.choice([4, 10, 2_000]),
+        span_records_max=rng.choice([5, 50_000]),
+        parked_keys_max=rng.choice([1, 25, 25]),
+        parked_bytes_max=rng.choice([1, 2_000, 64_000]),
+    )
+    return dataclasses.replace(
+        program,
+        per_key=PerKey(concurrency=rng.choice([2, 4]), rate=rate),
+        concurrency=rng.choice([4, 8]),
+        has_key_by=True,
+        dedupe_s=LATER.total_seconds(),
+        steps=steps,
+        settings=settings,
+    )
 
 
 def add_strays(program: Program, rng: random.Random) -> Program:
@@ -328,6 +392,8 @@ class Results:
 
 
 def get_timer_name(program: Program, step: Step) -> str:
+    if step.tenant:
+        return f"{step.tenant}/{step.key}"
     return step.key if program.is_ordered else f"{step.key}/{step.number}"
 
 
@@ -370,6 +436,16 @@ def sum_visible_rows(program: Program, step: Step, rows: dict[str, int]) -> int:
     return sum(value for key, value in rows.items() if step.record_key in (key, key.partition("/")[0]))
 
 
+class Call(NamedTuple):
+    """A call of a handler with `per_key=`."""
+
+    step: Step
+    start_s: float
+    end_s: float
+    worker: object
+    pauses: bool
+
+
 class EventTypes(NamedTuple):
     inputs: list[Any]
     handled: Any
@@ -405,6 +481,12 @@ def define_events(name: str) -> EventTypes:
     return EventTypes([First, Second], Handled, Reminder, [FirstNote, SecondNote])
 
 
+def find_worker() -> object:
+    """Returns the dispatcher that runs the current call."""
+    task = asyncio.current_task()
+    return task.get_coro().cr_frame.f_locals["self"]  # type: ignore[union-attr]
+
+
 class Run:
     """One run of a program on real workers."""
 
@@ -412,6 +494,7 @@ class Run:
         self.program = program
         self.calls: list[tuple[float, int, int]] = []
         """Time, step and attempt of each call of the handler."""
+        self.limited_calls: list[Call] = []
         self.output_records: list[Record] = []
         self.counts = OutcomeCounts()
         """What the function has reported at the end."""
@@ -425,6 +508,8 @@ class Run:
             "effectively-once": EffectivelyOnce(dedupe_s=program.dedupe_s),
             "exactly-once": ExactlyOnce(dedupe_s=program.dedupe_s),
         }
+        new_key = (lambda event: event.key[0]) if program.has_tenants else "key"
+        handle = self._handle if program.per_key is None else self._handle_and_time
         self._function: AnyFunction = function(
             name=name,
             on=self._types.inputs[: program.topics],
@@ -432,15 +517,28 @@ class Run:
             timers=True,
             filter={"headers": {"hidden": [{"exists": False}]}} if program.has_strays else (),
             tables=TableSpec("totals", standby=program.standby) if program.has_tables else (),
-            key_by={self._types.inputs[0]: "key"} if program.has_key_by else {},
+            key_by={self._types.inputs[0]: new_key} if program.has_key_by else {},
             ordering=program.ordering,
             delivery=deliveries.get(program.delivery, program.delivery),
             concurrency=program.concurrency,
             retry=program.retry,
             batch=program.batch,
             rate=program.rate,
+            per_key=program.per_key,
             timeout_s=TIMEOUT_S if bus == EMBEDDED else 60,
-        )(self._handle if program.batch is None else self._handle_batch)
+        )(handle if program.batch is None else self._handle_batch)
+
+    async def _handle_and_time(self, event: Any, ctx: Context) -> None:
+        start_s = ctx.clock.monotonic()
+        worker = find_worker()
+        pauses = False
+        try:
+            await self._handle(event, ctx)
+        except TemporaryError as error:
+            pauses = True
+            raise TemporaryError("not yet", delay_s=PAUSE_S) from error
+        finally:
+            self.limited_calls.append(Call(self._steps[event.number], start_s, ctx.clock.monotonic(), worker, pauses))
 
     async def _handle(self, event: Any, ctx: Context) -> None:
         step = self._steps[event.number]
@@ -654,10 +752,31 @@ def check_event_ids(program: Program, outputs: Sequence[Output], records: Sequen
     assert len(pairs) == len(numbers) == len(event_ids), f"expected one event id for each step, found {sorted(pairs)}"
 
 
+def check_key_limits(limits: PerKey, calls: Sequence[Call], bus: str) -> None:
+    """The rate holds over all workers. A worker that has lost a partition may still have calls, and takes its pauses along."""
+    tolerance_s = 1e-5 if bus == EMBEDDED else 0.02
+    for key in {call.step.limited_key for call in calls} - {None}:
+        own = sorted((call for call in calls if call.step.limited_key == key), key=lambda call: call.start_s)
+        for (first, earlier), (second, later) in itertools.combinations(enumerate(own), 2):
+            gap_s = later.start_s - earlier.start_s + tolerance_s
+            is_too_fast = gap_s + key_limits.LATENESS_MAX_S < (second - first) * limits.interval_s
+            assert not is_too_fast, f"calls differ from the rate: {second - first} after {earlier} came {later}"
+            is_paused = earlier.pauses and tolerance_s < later.start_s - earlier.end_s < PAUSE_S - tolerance_s
+            assert not (is_paused and earlier.worker is later.worker), f"calls differ from a pause: {earlier}, {later}"
+        for call in own:
+            running = [other for other in own if other.start_s <= call.start_s < other.end_s - 1e-5]
+            running = [other for other in running if other.worker is call.worker]
+            assert len(running) <= limits.concurrency, f"calls differ from the concurrency: {running}"
+            keys = [other.step.key for other in running]
+            assert len(keys) == len(set(keys)), f"calls differ from the order, as they overlap: {running}"
+
+
 async def check(seed: int, bus: str) -> object:
     rng = random.Random(seed)
     program = draw_program(seed, rng)
-    if seed % 10 in STRAY_DIGITS:
+    if has_key_limits(seed):
+        program = add_key_limits(program, rng)
+    if seed % 10 in STRAY_DIGITS and not program.has_tenants:
         program = add_strays(program, rng)
     if seed % 10 == 5:
         program = dataclasses.replace(program, faults=Faults(seed=seed))
@@ -667,6 +786,8 @@ async def check(seed: int, bus: str) -> object:
     try:
         results = await run.execute()
         check_outcomes(program, results)
+        if program.per_key is not None:
+            check_key_limits(program.per_key, run.limited_calls, bus)
         compare(program, bus, results, compute_expected(program))
         if not any(getattr(program.faults, kind) for kind in faults.KINDS if kind != "slow"):
             check_counts(program, results, run.counts)

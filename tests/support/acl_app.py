@@ -20,6 +20,7 @@ from sixfold import (
     Context,
     EffectivelyOnce,
     Event,
+    PerKey,
     Retry,
     Run,
     TableSpec,
@@ -138,7 +139,7 @@ def compute(event: Any, ctx: Context) -> None:
 for format_name in ("avro", "json", "json-schema", "cloudevents"):
     add(format_name, emit, format_name)
 add("resources", emit, resources=[dict], around=[run_handler])
-add("rate", emit, rate="50/s", workers=(0, 6))
+add("rate", emit, rate="50/s", per_key=PerKey(rate="50/s"), workers=(0, 6))
 add("protobuf", emit, orders_pb2.OrderCancelled)
 add(
     "tables",

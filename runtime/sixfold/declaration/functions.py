@@ -75,6 +75,22 @@ class Breaker:
     """Exceptions that count as a failure of a dependency. Other exceptions neither open nor close the breaker."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class PerKey:
+    """Limits for the calls of each key. Keys take free slots in turns, and `TemporaryError(delay_s=…)` pauses one key."""
+
+    concurrency: int = 1
+    """Calls of one key at a time. More than one needs `key_by=`: only events with one original key then stay in order."""
+    rate: str | None = None
+    """Calls of one key, such as "50/s". After a restart or a rebalance, each key first waits for one interval."""
+
+    @functools.cached_property
+    def interval_s(self) -> float:
+        """Time between two calls of a key; 0 without a rate. Raises FunctionDefinitionError."""
+        rate = _parse_rate(self.rate)
+        return 0.0 if rate is None else rate.interval_s
+
+
 Mode = Literal["in_place", "topic"]
 
 
@@ -349,6 +365,8 @@ class Function[**P, R]:
     rate: rates.Rate | None = None
     """Limit on the calls of the handler over all workers. Each attempt counts, and a batch is one call. See
     docs/guides/rate-limits.md."""
+    per_key: PerKey | None = None
+    """Limits for each key. They need `ordering="key"`, which is their default without tables and timers."""
     cpu_bound: bool = False
     """Run a sync handler in `concurrency` separate processes instead of threads. A timeout kills the process."""
     delivery: Delivery = "at-least-once"
@@ -421,6 +439,11 @@ class Function[**P, R]:
     def parks_keys(self) -> bool:
         """Whether the records of a slow key can stay in the log (`worker/parking.py`)."""
         return self.ordering == "key" and self.batch is None
+
+    @functools.cached_property
+    def overlaps_calls(self) -> bool:
+        """Whether several calls of one key can run at once, so that only the records of an original key stay in order."""
+        return self.per_key is not None and self.per_key.concurrency > 1
 
     @functools.cached_property
     def has_key_fields(self) -> bool:
@@ -720,6 +743,7 @@ def function[**P, R](
     batch: Batch | None = None,
     filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (Lambda's word for it)
     rate: str | None = None,
+    per_key: PerKey | None = None,
     cpu_bound: bool = False,
     delivery: Delivery | EffectivelyOnce | ExactlyOnce | None = None,
     on_decrypt_error: DecryptErrorPolicy = "error",
@@ -761,6 +785,8 @@ def function[**P, R](
     specs = _to_specs(windows)
     table_specs = _to_table_specs(tables)
     ordering_name, delay_s = _parse_ordering(ordering)
+    if ordering is None and per_key is not None and not (table_specs or specs or timers):
+        ordering_name = "key"
     delivery_name, dedupe_s = _parse_delivery(delivery)
     has_time_order = ordering_name == "time" or (ordering_name is None and key_by and timers)
     has_state = table_specs or specs or has_time_order  # without tables, time order is for timers
@@ -811,6 +837,7 @@ def function[**P, R](
             batch=batch,
             filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
             rate=_parse_rate(rate),
+            per_key=per_key,
             cpu_bound=cpu_bound,
             delivery=delivery_name or ("effectively-once" if has_state else "at-least-once"),
             has_default_delivery=delivery is None,
@@ -1052,6 +1079,28 @@ _RULES = (
         lambda f: f.background is None and any(cls.__event__.has_record_key for cls in f.reads),
         "reads= has a class whose keys are records, so a view would miss its deletions; consume it with on=",
     ),
+    _Rule(
+        lambda f: f.per_key is not None and not f.parks_keys,
+        'per_key= needs ordering="key" and no batch=, because each call must belong to one key, and delay no other',
+    ),
+    _Rule(
+        lambda f: f.per_key is not None and not _fits_concurrency(f.per_key, f.concurrency),
+        "{f.per_key}: expected concurrency from 1 to the function's concurrency={f.concurrency}; change one of them",
+    ),
+    _Rule(
+        lambda f: f.overlaps_calls and not f.key_by,
+        "per_key: concurrency= needs key_by=, because the events of a record's own key stay in order; name the field "
+        'that has the limit, as in key_by="tenant"',
+    ),
+    _Rule(
+        lambda f: f.overlaps_calls and bool(f.tables),
+        "per_key: concurrency= cannot have tables, because two calls of a key would write one row at once; remove it",
+    ),
+    _Rule(
+        lambda f: bool(f.per_key and f.breaker and issubclass(errors.TemporaryError, f.breaker.on)),
+        "with per_key=, TemporaryError pauses one key, but the breaker would pause all; remove it, or name only the "
+        "errors of a system that all keys need in Breaker(on=…)",
+    ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
     _Rule(
         lambda f: f.delivery == "effectively-once" and f.ordering == "none",
@@ -1163,7 +1212,7 @@ def _check_types(function: Function[Any, Any]) -> None:
                 raise FunctionDefinitionError(
                     f"{name}: {option}= contains {cls!r}, expected {topic}an event class: {EVENT_CLASS_HINT}"
                 )
-    for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
+    for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker), ("per_key", PerKey)):
         value = getattr(function, option)
         if value is not None and not isinstance(value, kind):
             raise FunctionDefinitionError(
@@ -1245,6 +1294,11 @@ def _check_distinct_types(function: Function[Any, Any]) -> None:
                 f"{function.name}: the classes {first.__name__} of {first.__event__.topic} and {second.__name__} of "
                 f"{second.__event__.topic} both have the type {first.__event__.type}; give each its own with type="
             )
+
+
+def _fits_concurrency(limits: PerKey, concurrency: int) -> bool:
+    """Raises FunctionDefinitionError for an invalid rate."""
+    return limits.interval_s >= 0 and limits.concurrency in range(1, concurrency + 1)
 
 
 def _is_within_limits(batch: Batch) -> bool:

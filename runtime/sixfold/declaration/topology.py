@@ -106,6 +106,8 @@ class Topology:
             return f'{writer.name} retries through a topic (it needs Retry(mode="in_place") to keep any order)'
         if writer.ordering == "none":
             return f'{writer.name} has ordering="none"'
+        if writer.overlaps_calls:
+            return f"{writer.name} handles several events of a key at once"
         if all(_is_other_field(writer, cls, item.key) for cls in writer.on for item in inputs) and writer.on and inputs:
             return describe_new_key(writer.name)
         return "" if writer.tables else self._races[writer.name]  # with tables, it is checked itself

@@ -18,6 +18,8 @@ from sixfold_events.types.system import Blocker
 WAIT_S = 10.0
 KEY_BYTES_MAX = 80
 LOG_INTERVAL_S = 600.0
+_BEFORE_ALL_KEYS_S = 2**31 - 1
+"""The age of a crowded partition. Reports have only the oldest blockers, and its own keys would fill them."""
 
 
 class BlockerMonitor:
@@ -50,6 +52,16 @@ class BlockerMonitor:
         self._counters.parked_keys = sum(blocker.is_parked for blocker in blockers)
         self._counters.parked_age_s = max((blocker.age_s for blocker in blockers if blocker.is_parked), default=0)
         self._topic_monitor.watched_sources = {key.record.topic for key in keys} if blockers else set()
+
+    def add_crowded(self, partition: TopicPartition, keys_max: int) -> None:
+        """Adds a partition that is paused because more keys are at their limits than it can park. Call `update` first."""
+        name = f"{partition.topic}:{partition.partition}"
+        text = (
+            f"all keys of {name} wait, because more of them are behind than it can park ({keys_max}); raise the limits in "
+            "per_key=, or spread the keys over more partitions: docs/guides/rate-limits.md#too-many-keys-are-behind"
+        )
+        crowded = Blocker(is_parked=True, age_s=_BEFORE_ALL_KEYS_S, name=name, description=text)
+        self._counters.blockers = sorted([crowded, *self._counters.blockers], reverse=True)[:BLOCKERS_MAX]
 
     def log(self) -> None:
         """Logs each of the counters' blockers that is new, has come near deletion, or was logged long ago."""

@@ -28,6 +28,7 @@ from sixfold.worker.event_time.processor import TimeOrderedProcessor, TimeOrdere
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.extension import Extension, ExtensionProcessor
 from sixfold.worker.key_by_processor import KeyByProcessor
+from sixfold.worker.key_limits import LimitedProcessor, LimitedQueueSet
 from sixfold.worker.partition import OutputValidator, Partition
 from sixfold.worker.processor import Processor
 from sixfold.worker.queues import DelayedQueues
@@ -123,6 +124,9 @@ class Dispatcher:
             create_processor = functools.partial(ExtensionProcessor, extension=extension)
         elif function.batch is None and takes_runs(function, process):
             create_processor = ThreadProcessor
+        elif function.per_key is not None:
+            self.queue_set = LimitedQueueSet(function, process.clock, self._delayed, self._wake)
+            create_processor = LimitedProcessor
         self.processor = create_processor(
             function,
             process,
@@ -188,9 +192,9 @@ class Dispatcher:
 
     @property
     def is_starved(self) -> bool:
-        """Whether a record of another key would be handled next: no key waits for a slot, or for the breaker."""
+        """Whether a record of another key would be handled soon: keys take turns, or none waits for a slot."""
         is_held = self.processor.stopped() or self.breaker not in ("", retry.BreakerState.CLOSED.value)
-        return not (self.queue_set.ready or is_held)
+        return not is_held and (self._function.per_key is not None or not self.queue_set.ready)
 
     @property
     def running(self) -> int:
@@ -270,6 +274,8 @@ class Dispatcher:
         record's offset could not be committed, and the next owner of the partition would handle it again.
         """
         partition.accepting = False
+        if self._function.per_key is not None:  # a key at its limit could need minutes
+            partition.abandon_gap()
         if self._limiter is not None:
             self._limiter.cancel_revoked()
         for queue in self._delayed.list_queues():

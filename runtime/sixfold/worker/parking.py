@@ -3,17 +3,18 @@
 The records of a key finish in order, so two offsets say which of them are unfinished, however many they are: a `Span`.
 For the offset tracker, the backlog and the row locks, the records of a span are finished. But the committed offset stays
 at the first of them, and its metadata has the spans. So nothing is copied, and everything below a committed offset is
-still handled.
+still handled. Only with `PerKey(concurrency=…)`, records overtake each other. The metadata then has several spans for a key.
 
-A key is parked instead of a pause of its partition, and only while no other key waits for a slot. It is an ordinary key
-again when its spans are empty. Records pass the merger, the row locks, parking and the queues in this order, so all
-records of a span precede those that still arrive.
+A key is parked instead of a pause of its partition, and without `per_key=` only while no other key waits for a slot. It is
+an ordinary key again when its spans are empty. Records pass the merger, the row locks, parking and the queues in this
+order, so all records of a span precede those that still arrive.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import operator
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
@@ -37,6 +38,9 @@ from sixfold_events.cloudevents import get_time_us
 PAGE_RECORDS = 250
 """A key with room gets all of its records in a page. The rest of a page would cost a seek, and so a whole fetch."""
 PAGE_WAIT_S = 0.1
+SPANS_MAX = 100
+"""Spans in the metadata of an offset, of about ten bytes each. Without room, a key's last ones are joined, so the next
+owner repeats the records between them."""
 
 
 @dataclass(slots=True)
@@ -45,10 +49,14 @@ class Span:
 
     unread: int
     end: int
+    overtaken_below: int = 0
+    """Below this offset, the key may have finished records between those that join the span."""
     loaded: deque[Record] = field(default_factory=deque)
     loaded_bytes: int = 0
     unqueued: deque[Record] = field(default_factory=deque)
     """The last ones of `loaded`. They wait until the key's records in another topic are read."""
+    holes: list[offset_metadata.Range] = field(default_factory=list)
+    """The exceptions: offsets at which all records of the key are finished."""
 
     @property
     def first(self) -> int:
@@ -59,6 +67,25 @@ class Span:
         self.unqueued.append(record)
         self.loaded_bytes += estimate_backlog_bytes(record)
         self.unread = record.offset + 1
+
+    def add_hole(self, offset: int) -> None:
+        """Notes that no unfinished record lies between the loaded ones before and after `offset`."""
+        start = max((record.offset + 1 for record in self.loaded if record.offset < offset), default=0)
+        stop = next((record.offset for record in self.loaded if record.offset > offset), self.unread)
+        self.holes = [(first, end) for first, end in self.holes if first < start or end > stop]
+        self.holes.append((start, stop))
+
+    def split(self, count_max: int) -> list[offset_metadata.Range]:
+        """Returns the parts between its holes."""
+        parts: list[offset_metadata.Range] = []
+        first = self.first
+        for start, stop in sorted(self.holes):
+            if first < start:
+                if len(parts) + 1 >= count_max:
+                    break
+                parts.append((first, start))
+            first = max(first, stop)
+        return [*parts, (first, self.end)] if first < self.end else parts
 
 
 Spans = dict[Partition, Span]
@@ -89,20 +116,32 @@ class Parking:
         self._parts = parts
         self._waiting: list[Run] = []
         """The other records of a function that cannot park."""
+        self._overlaps_calls = parts.function.overlaps_calls
+        self._loaded_min = 2 * parts.function.per_key.concurrency if parts.function.per_key else 0
+        """So many records of a key are in memory whatever their size is."""
+        self._overtaken_below: dict[Partition, int] = defaultdict(int)
+        """That of each `Span`, because of earlier owners."""
         self._log = structlog.get_logger().bind(function=parts.function.name, partition=state.number)
 
-    def load(self, partition: Partition, spans: Sequence[offset_metadata.ParkedSpan]) -> None:
+    def load(self, partition: Partition, finished: offset_metadata.Finished) -> None:
         """Continues with the parked keys of the previous owner."""
-        for span in spans:
-            self.keys.setdefault(span.key_hash, {})[partition] = Span(span.first, span.end)
+        if self._overlaps_calls and finished.ranges:
+            self._overtaken_below[partition] = finished.ranges[-1][1]
+        for key_hash, first, end in finished.parked:
+            spans = self.keys.setdefault(key_hash, {})
+            span = spans.setdefault(partition, Span(first, first, self._overtaken_below[partition]))
+            if span.end < first:
+                span.holes.append((span.end, first))
+            span.end = end
             self._parts.needs_page.set()
 
     def list_spans(self, partition: Partition) -> list[offset_metadata.ParkedSpan]:
         """Returns what the offset of `partition` must say about the parked keys."""
         return [
-            offset_metadata.ParkedSpan(key_hash, spans[partition].first, spans[partition].end)
+            offset_metadata.ParkedSpan(key_hash, first, end)
             for key_hash, spans in self.keys.items()
-            if partition in spans
+            if (span := spans.get(partition)) is not None
+            for first, end in (span.split(SPANS_MAX // len(self.keys)) if span.holes else [(span.first, span.end)])
         ]
 
     def list_waiting_keys(self) -> list[WaitingKey]:
@@ -143,27 +182,30 @@ class Parking:
     def park_key(self, partition: Partition, *, is_blocked: bool) -> bool:
         """Parks the key with the most records, or the one at which a blocked offset stays. Returns whether it did."""
         keys_max = self._parts.settings.parked_keys_max
-        if len(self.keys) >= keys_max or not self._state.may_park:
+        may_park = self._state.is_accepting if self._overlaps_calls else self._state.may_park
+        if len(self.keys) >= keys_max or not may_park:
             return False
-        by_key = self._parts.dispatcher.queue_set.list_key_queues(self._state, excluded=self.keys)
-        if is_blocked:
-            lowest = partition.offset_tracker.lowest
-            by_key = [
-                queue
-                for queue in by_key
-                if any(item.partition is partition and item.record.offset == lowest for item in queue)
-            ]
-        queue = max(by_key, key=lambda queue: queue.count, default=None)
-        if queue is None or queue.count * keys_max < sum(other.count for other in by_key):
+        queue_set = self._parts.dispatcher.queue_set
+        by_key = queue_set.group_by_key(self._state, excluded=self.keys)
+        lowest = partition.offset_tracker.lowest
+        counts = {
+            key_hash: sum([queue.count for queue in queues])
+            for key_hash, queues in by_key.items()
+            if not is_blocked
+            or any(item.partition is partition and item.record.offset == lowest for queue in queues for item in queue)
+        }
+        key_hash = max(counts, key=counts.__getitem__, default=None)
+        if key_hash is None or counts[key_hash] * keys_max < sum(counts.values()):
             return False  # the backlog has many keys, as in an outage; a pause is right for that
-        assert queue.key_hash is not None
-        spans = self.keys[queue.key_hash] = {}
-        items = [item for item in queue if item.partition.state is self._state]
-        queue.extend([run for run in queue.pop_all() if run.partition.state is not self._state])
-        for item in items:
-            self._extend(spans, item)
-            if item is queue.running:
-                spans[item.partition].unqueued.clear()
+        spans = self.keys[key_hash] = {}
+        items = [item for queue in by_key[key_hash] for item in queue if item.partition.state is self._state]
+        running = {queue.running for queue in by_key[key_hash]}
+        for queue in by_key[key_hash]:
+            queue.extend([run for run in queue.pop_all() if run.partition.state is not self._state])
+        for item in sorted(items, key=operator.attrgetter("record.offset")):
+            self._extend(spans, item, queue_set.get_overtaken_below(key_hash, item.partition))
+            if item in running:
+                spans[item.partition].unqueued.pop()
         self._log.warning(
             "a key is behind; its records stay in the log, and the other keys continue",
             action="key.parked",
@@ -182,6 +224,8 @@ class Parking:
             else:
                 spans[partition].loaded.remove(record)  # the first one, except for skipped records in a batch
                 spans[partition].loaded_bytes -= estimate_backlog_bytes(record)
+                if self._overlaps_calls:
+                    spans[partition].add_hole(record.offset)
                 partition.is_note_outdated = True
         self._advance()
         return ordinary
@@ -193,7 +237,8 @@ class Parking:
             (partition, span.unread)
             for spans in self.keys.values()
             for partition, span in spans.items()
-            if span.unread < span.end and span.loaded_bytes < bytes_min and partition.accepting
+            if span.unread < span.end and partition.accepting
+            if span.loaded_bytes < bytes_min or len(span.loaded) < self._loaded_min
         ]
         return min(positions, key=lambda position: position[1], default=None)
 
@@ -204,26 +249,33 @@ class Parking:
             for key_hash, spans in self.keys.items()
             if (span := spans.get(partition)) is not None
             and start <= span.unread < min(end, span.end)
-            and span.loaded_bytes < self._parts.settings.parked_bytes_max
+            and (span.loaded_bytes < self._parts.settings.parked_bytes_max or len(span.loaded) < self._loaded_min)
         }
         for record in records:
             key_hash = -1 if record.key is None else zlib.crc32(record.key)
             span = reading.get(key_hash)
-            if span is not None and span.unread <= record.offset < span.end:
+            if span is None or not span.unread <= record.offset < span.end:
+                continue
+            if not (span.holes and any(first <= record.offset < stop for first, stop in span.holes)):
                 span.load(record)
         for span in reading.values():
             span.unread = min(end, span.end)
         self._advance()
         self._untrack(partition, ())  # a record without a key may have waited for a span that was empty
 
-    def _extend(self, spans: Spans, item: QueuedRecord) -> None:
+    def _extend(self, spans: Spans, item: QueuedRecord, overtaken_below: int = 0) -> None:
         offset = item.record.offset
         span = spans.get(item.partition)
         if span is None:
-            span = spans[item.partition] = Span(offset, offset)
+            span = spans[item.partition] = Span(
+                offset, offset, max(overtaken_below, self._overtaken_below[item.partition])
+            )
         elif offset < span.end:
             return  # the list of finished records was cut off, so the record came again
-        if span.unread >= span.end and span.loaded_bytes < self._parts.settings.parked_bytes_max:
+        if span.end < min(offset, span.overtaken_below):
+            span.holes.append((span.end, offset))
+        has_room = span.loaded_bytes < self._parts.settings.parked_bytes_max
+        if span.unread >= span.end and (has_room or offset < overtaken_below):  # it may be running
             span.load(item.record)
         span.end = offset + 1
 

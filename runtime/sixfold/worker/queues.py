@@ -406,15 +406,19 @@ class QueueSet:
     def _hash_key(self, record: Record) -> int:
         return next(self._keyless) if record.key is None else zlib.crc32(record.key)
 
-    def list_key_queues(self, state: PartitionState, *, excluded: Container[int]) -> list[RecordQueue]:
-        """Returns the queues of the keys whose first record belongs to `state`, unless their hash is `excluded`."""
-        return [
-            queue
+    def group_by_key(self, state: PartitionState, *, excluded: Container[int]) -> dict[int, Sequence[RecordQueue]]:
+        """Returns the queues of the keys whose first record belongs to `state`, by their hash unless it is `excluded`."""
+        return {
+            key_hash: [queue]
             for key_hash, queue in self._by_key.items()
             if key_hash >= 0 and key_hash not in excluded
             for first in itertools.islice(queue, 1)
             if first.partition.state is state
-        ]
+        }
+
+    def get_overtaken_below(self, key_hash: int, partition: Partition) -> int:
+        """Returns the offset from which no record of the key has overtaken another one."""
+        return 0
 
     def list_waiting_keys(self) -> list[WaitingKey]:
         """Returns the first record of each queue that has others behind it, if that record runs or waits for a retry."""

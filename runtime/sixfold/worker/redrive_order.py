@@ -251,7 +251,7 @@ class RedriveOrder:
             return True
         if event.partition.topic == failed.partition.topic:  # the key's new partition may have overtaken its old one
             home = select_partition(failed.key or b"", scan.partition_counts[failed.partition.topic])
-            return has_later_time and home != failed.partition.partition
+            return has_later_time and (home != failed.partition.partition or self._target.overlaps_calls)
         return has_later_time and is_sorted
 
     def _list_partitions(self, scan: _Scan, failed: _Event) -> list[TopicPartition]:
@@ -285,13 +285,13 @@ class RedriveOrder:
             if partition not in scan.next_offsets:
                 scan.next_offsets[partition] = await self._find_first_offset(scan, partition)
         async for record in self._read_new(scan, item, ranges):
-            if record.key not in scan.events:
+            if (key := key_by.get_order_key(self._target, record)) not in scan.events:
                 continue
             with contextlib.suppress(Exception):  # a record that cannot be decoded here may have been handled
                 decoded = self._decode(record)
                 if isinstance(decoded, Skip) and decoded is not DELETION:  # that may have been forwarded
                     continue
-            event = self._identify(record, record.key)
+            event = self._identify(record, key)
             scan.add_event(event)
             scan.deliveries.get(self._compute_digests(record), []).append(event)
 
@@ -315,10 +315,11 @@ class RedriveOrder:
     def _identify_failed(self, record: Record) -> _Event:
         """The record of a `NAME.key-by` has the key of its copy."""
         if self._target is self._function:
-            return self._identify(record, record.key)
+            return self._identify(record, key_by.get_order_key(self._target, record))
         with contextlib.suppress(Exception):  # it cannot be copied
             copies = key_by.copy_record(self._target, record, self._decode_own(record), partitions=1, now_ms=0)
-            return self._identify(record, copies[0].key)._replace(copy_id=dict(copies[0].headers).get("ce_id"))
+            key = key_by.get_order_key(self._target, copies[0])
+            return self._identify(record, key)._replace(copy_id=dict(copies[0].headers).get("ce_id"))
         return self._identify(record, None)
 
     def _identify(self, record: Record, key: bytes | None) -> _Event:
