@@ -449,14 +449,14 @@ class RunHandle[R](RunControl):
     @classmethod
     async def start(cls, client: WorkflowClient, workflow: Workflow[Any, R], event: Any) -> RunHandle[R]:
         """Implements `Client.start`."""
-        if type(event) is not workflow.on:
-            raise errors.UsageError(
-                f"{workflow.name} starts with a {workflow.on.__name__}, found {type(event).__name__}"
-            )
+        if problem := workflow.find_start_problem(event):
+            raise errors.UsageError(problem)
         handle = cls(client, workflow, workflow.get_run_id(event))
         if client.watcher.is_reading:
             handle._subscription = client.watcher.subscribe(handle.id)
-        handle.sent.start = await handle._send("start", name=event.__event__.type, data=workflow.encode_event(event))
+        handle.sent.start = await handle._send(
+            "start", name=workflow.on.__event__.type, data=workflow.encode_event(event)
+        )
         return handle
 
     async def is_duplicate(self) -> bool:

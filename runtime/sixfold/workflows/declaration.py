@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import functools
 import inspect
+import operator
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,8 +22,8 @@ from sixfold.workflows import determinism, stored_values, value_types
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import VALUE_BYTES_MAX
 from sixfold.workflows.stored_values import Codec
-from sixfold_events import Event, instances
-from sixfold_events.event import get_key
+from sixfold_events import Event, EventDefinitionError, instances, models, plain
+from sixfold_events.event import join_key, read_path
 
 RUN_ID_BYTES_MAX = 500
 
@@ -75,7 +76,7 @@ class Workflow[E, R](functions.FunctionGroup):
     name: str
     body: Callable[[E, Any], Coroutine[Any, Any, R]]
     on: type[Event]
-    """The event type that starts a run."""
+    """The event type that starts a run, or the `PlainType` of a topic."""
     by: Mapping[type[Event], str]
     """For `on` and each signal, the field that holds the run's id."""
     steps: Mapping[str, AnyStep]
@@ -137,21 +138,39 @@ class Workflow[E, R](functions.FunctionGroup):
             f'class type="{event_type}"'
         )
 
-    def get_run_id(self, event: Event) -> str:
-        """Returns the id of the run that a start event or a signal belongs to. Raises PermanentError if it has none."""
-        id_field = self.by[type(event)]
-        key = get_key(event, id_field)
-        if not key or len(key) > RUN_ID_BYTES_MAX:
-            value = getattr(event, id_field)
-            raise errors.PermanentError(
-                f"{self.name}: expected a run id of 1 to {RUN_ID_BYTES_MAX} bytes in {type(event).__name__}.{id_field}, "
-                f"found {f'{len(key):,} bytes' if key else repr(value)}; set this field, or choose another with by="
-            )
-        return key.hex() if isinstance(getattr(event, id_field), bytes) else key.decode()
+    def get_class(self, event: object) -> type[Event]:
+        """Returns the class of a start event or a signal. That of a plain value is `on`."""
+        return self.on if plain.is_plain(self.on) and type(event) not in self.signals else type(event)  # type: ignore[return-value]
 
-    def encode_event(self, event: Event) -> bytes:
+    def get_run_id(self, event: Any) -> str:
+        """Returns the id of the run that a start event or a signal belongs to. Raises PermanentError if it has none."""
+        cls = self.get_class(event)
+        id_field = self.by[cls]
+        try:
+            value = read_path(event, id_field)
+            key = join_key([value])
+            found = f"{len(key):,} bytes" if key else repr(value)
+        except KeyError, AttributeError, EventDefinitionError:
+            key = None
+            found = "no such field with text, a number or an id"
+        if not key or len(key) > RUN_ID_BYTES_MAX:
+            raise errors.PermanentError(
+                f"{self.name}: expected a run id of 1 to {RUN_ID_BYTES_MAX} bytes in {cls.__name__}.{id_field}, "
+                f"found {found}; set this field, or choose another with by="
+            )
+        return key.hex() if isinstance(value, bytes) else key.decode()
+
+    def find_start_problem(self, event: object) -> str:
+        """Says why `event` cannot start a run; empty if it can. `encode_event` checks the items of a dict."""
+        hints = self.on.hints if plain.is_plain(self.on) else [self.on]
+        classes = [hint if models.has_fields(hint) else dict for hint in hints]
+        if type(event) in classes:
+            return ""
+        return f"{self.name} starts with a {' or '.join(cls.__name__ for cls in classes)}, found {type(event).__name__}"
+
+    def encode_event(self, event: Any) -> bytes:
         """Returns a start event or a signal as `Entry.data`. Raises RowValueError if it cannot be stored."""
-        return encode_value(stored_values.get_codec(type(event)), event, f"the event {type(event).__name__}")
+        return encode_value(get_event_codec(self.get_class(event)), event, f"the event {type(event).__name__}")
 
     def create_start_event(self, run_id: str) -> Event:
         """Returns the event with which a signal of `signal_with_start` starts a run."""
@@ -174,6 +193,15 @@ class Workflow[E, R](functions.FunctionGroup):
 
 
 AnyWorkflow = Workflow[Any, Any]
+
+
+def get_event_type(cls: type[Event]) -> Any:
+    """Returns the type as which a history stores the events of `cls`."""
+    return functools.reduce(operator.or_, cls.hints) if plain.is_plain(cls) else cls
+
+
+def get_event_codec(cls: type[Event]) -> Codec[Any]:
+    return stored_values.get_codec(get_event_type(cls))
 
 
 def encode_value(codec: Codec[Any], value: object, description: str) -> bytes:

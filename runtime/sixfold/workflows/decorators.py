@@ -13,7 +13,7 @@ from typing import Any, Never
 import msgspec.inspect
 
 from sixfold.bus.base import Start
-from sixfold.declaration import filters, functions, handler_types
+from sixfold.declaration import event_options, filters, functions, handler_types
 from sixfold.declaration.functions import (
     FunctionDefinitionError,
     Hook,
@@ -24,10 +24,10 @@ from sixfold.declaration.functions import (
     to_tuple,
 )
 from sixfold.workflows import stored_values, value_types
-from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Step, Workflow
+from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Step, Workflow, get_event_type
 from sixfold.workflows.functions import list_functions
 from sixfold.workflows.stored_values import Codec
-from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class, models
+from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class, models, plain
 from sixfold_events.event import EVENT_CLASS_HINT
 from sixfold_events.options import reject_unknown
 
@@ -101,8 +101,8 @@ def step[**P, R](
 @reject_unknown(FunctionDefinitionError)
 def workflow[E, R](
     *positional: Never,
-    on: type[AnyEvent] | None = None,
-    by: str | Mapping[type[Any], str] | None = None,
+    on: type[AnyEvent] | str | None = None,
+    by: str | Mapping[Any, str] | None = None,
     steps: Sequence[Callable[..., Any]] = (),
     signals: type[AnyEvent] | Sequence[type[AnyEvent]] = (),
     signal_with_start: type[AnyEvent] | Sequence[type[AnyEvent]] = (),
@@ -127,9 +127,10 @@ def workflow[E, R](
 
     Options are explained at the fields of `Workflow`. In addition:
 
-    - `on`: by default the annotation of the body's first parameter.
+    - `on`: by default the annotation of the body's first parameter. For the name of a topic, that annotation is a model
+      or a dict, and `by` is required.
     - `by`: one field name for all types, or a mapping as in `{OrderPlaced: "id", OrderApproved: "order_id"}`. A type
-      without an entry uses the field of its `key=`.
+      without an entry uses the field of its `key=`. The entry of a topic has its name.
     - `signal_with_start`: these types need not be listed in `signals` too.
     - `start`: "earliest", "latest" or a time with a zone.
 
@@ -174,7 +175,7 @@ def workflow[E, R](
         if problem := _find_option_problem(declared) or _find_list_problem(declared):
             raise FunctionDefinitionError(f"{workflow_name}: {problem}")
         for cls in declared.by:
-            _build_codec(f"{workflow_name}: the event {cls.__name__}", body, cls)
+            _build_codec(f"{workflow_name}: the event {cls.__name__}", body, get_event_type(cls))
         if problem := _find_signal_with_start_problem(declared):
             raise FunctionDefinitionError(f"{workflow_name}: signal_with_start= {problem}")
         functions.check_filter(workflow_name, declared.filter, [declared.on])
@@ -286,6 +287,8 @@ def _to_event_classes(name: str, option: str, classes: object) -> tuple[type[Eve
 
 def _select_trigger(name: str, body: Callable[..., Any], on: object) -> type[Event]:
     annotation, _ = handler_types.read_annotations(body)
+    if isinstance(on, str):
+        return _select_topic(name, on, annotation)
     classes = _to_event_classes(name, "on", list(filter(is_event_class, annotation.members)) if on is None else on)
     if len(classes) != 1:
         raise FunctionDefinitionError(
@@ -299,13 +302,30 @@ def _select_trigger(name: str, body: Callable[..., Any], on: object) -> type[Eve
     return classes[0]
 
 
+def _select_topic(name: str, topic: str, annotation: handler_types.Annotation) -> type[Event]:
+    try:
+        classes, patterns = event_options.select_inputs(topic, annotation, is_batch=False)
+    except (EventDefinitionError, ValueError) as error:
+        raise FunctionDefinitionError(f"{name}: {error}") from None
+    if patterns or len(classes) > 1 or annotation.is_list or {str, bytes} & {*annotation.members}:
+        raise FunctionDefinitionError(
+            f"{name}: on={topic!r}: expected one topic without wildcards, and a model or a dict as the annotation of the "
+            "body's event; for other inputs, let a function read them and emit an event for the workflow"
+        )
+    return classes[0]
+
+
 def _select_id_fields(name: str, classes: Sequence[type[Event]], by: object) -> dict[type[Event], str]:
     if not isinstance(by, str | Mapping | None):
         raise FunctionDefinitionError(f'{name}: by={by!r}, expected a field name, or a mapping as in {{Order: "id"}}')
     chosen: Mapping[Any, Any] = dict.fromkeys(classes, by) if isinstance(by, str) else by or {}
+    topics = {cls.__event__.topic: cls for cls in classes if plain.is_plain(cls)}
+    chosen = {topics.get(cls, cls): id_field for cls, id_field in chosen.items()}
     for cls in chosen:
         if cls not in classes:
-            raise FunctionDefinitionError(f"{name}: by= contains {cls!r}, expected a type of on= or signals=")
+            raise FunctionDefinitionError(
+                f"{name}: by= contains {cls!r}, expected a type of on= or signals=, or the topic"
+            )
     id_fields = {}
     for cls in classes:
         if cls.__event__.rows:
@@ -314,7 +334,7 @@ def _select_id_fields(name: str, classes: Sequence[type[Event]], by: object) -> 
                 "change and are deleted; let a function read the rows and emit an event for the workflow"
             )
         id_field = chosen.get(cls, cls.__event__.key)
-        names = models.list_field_names(cls)
+        names = _list_id_fields(cls, id_field)
         if id_field is None:
             raise FunctionDefinitionError(
                 f"{name}: {cls.__name__} has no key=, and by= names no field of it; set one of them to the field with "
@@ -327,6 +347,13 @@ def _select_id_fields(name: str, classes: Sequence[type[Event]], by: object) -> 
             )
         id_fields[cls] = str(id_field)
     return id_fields
+
+
+def _list_id_fields(cls: type[Event], chosen: object) -> Sequence[str]:
+    """Returns the fields that can hold the run's id. A dict can have any, and each model of a union must have it."""
+    hints = filter(models.has_fields, cls.hints) if plain.is_plain(cls) else [cls]
+    first, *others = [models.list_field_names(hint) for hint in hints] or [(str(chosen or "its items"),)]
+    return [name for name in first if all(name in names for names in others)]
 
 
 def _index_steps(name: str, handlers: Sequence[Callable[..., Any]]) -> dict[str, AnyStep]:
@@ -352,6 +379,8 @@ def _find_option_problem(declared: AnyWorkflow) -> str:
             return f"{option} is {value!r}, expected a whole number from 1"
     if not isinstance(declared.retention, datetime.timedelta) or declared.retention <= datetime.timedelta(0):
         return f"retention is {declared.retention!r}, expected a positive timedelta"
+    if plain.is_plain(declared.on) and declared.on.__event__.topic in (cls.__event__.topic for cls in declared.signals):
+        return f"the topic {declared.on.__name__} also has a type of signals=; give on= an event class too"
     if declared.on in declared.signals:
         return (
             f"{declared.on.__name__} is in on= and in signals=; an event either starts a run or is a signal. To let "
@@ -384,6 +413,8 @@ def _find_list_problem(declared: AnyWorkflow) -> str:
 def _find_signal_with_start_problem(declared: AnyWorkflow) -> str:
     if not declared.signal_with_start:
         return ""
+    if plain.is_plain(declared.on):
+        return "creates the start event itself, so expected an event class in on=, found a topic"
     fields = value_types.index_fields(declared.on)
     id_field = declared.by[declared.on]
     for name, declared_field in fields.items():

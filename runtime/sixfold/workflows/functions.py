@@ -77,7 +77,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
     """Returns the router and the owner of a workflow."""
     message_class = inbox.get_message_class(workflow.name)
 
-    async def route(event: Event, ctx: Context) -> None:
+    async def route(event: object, ctx: Context) -> None:
         if (message := _to_message(workflow, event, ctx.record.timestamp_ms)) is not None:
             original = cloudevents.parse_attributes(ctx.record.headers, value=ctx.record.value)
             ctx.emit(message, headers={inbox.SOURCE_HEADER: original.source} if original.id else None)
@@ -130,18 +130,20 @@ def _create_owner(workflow: AnyWorkflow, parts: Any) -> object:
     return Owner(workflow, parts)
 
 
-def _to_message(workflow: AnyWorkflow, event: Event, source_ms: int) -> inbox.Message | None:
+def _to_message(workflow: AnyWorkflow, event: object, source_ms: int) -> inbox.Message | None:
     """Returns None for news about a run that is not the end of a child of `workflow`. Raises PermanentError."""
     message_class = inbox.get_message_class(workflow.name)
-    if type(event) in workflow.by:
+    if not isinstance(event, inbox.StatusChanged) or type(event) in workflow.by:
+        cls = workflow.get_class(event)
+        if cls is workflow.on and (problem := workflow.find_start_problem(event)):  # JSON that is no object
+            raise errors.PermanentError(problem)
         return message_class(
             run_id=workflow.get_run_id(event),
-            kind="start" if type(event) is workflow.on else "signal",
-            name=event.__event__.type,
+            kind="start" if cls is workflow.on else "signal",
+            name=cls.__event__.type,
             data=workflow.encode_event(event),
             source_ms=source_ms,
         )
-    assert isinstance(event, inbox.StatusChanged)
     if event.parent is None or event.parent.workflow != workflow.name:
         return None
     if event.status == "stuck" or event.status == "replied":

@@ -16,7 +16,14 @@ from sixfold import errors, row_codec
 from sixfold.declaration.functions import format_callable
 from sixfold.workflows import compensation, failures, stored_values
 from sixfold.workflows.checksum import compute_checksums
-from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Workflow, encode_any_value, encode_value
+from sixfold.workflows.declaration import (
+    AnyStep,
+    AnyWorkflow,
+    Workflow,
+    encode_any_value,
+    encode_value,
+    get_event_codec,
+)
 from sixfold.workflows.failures import Again, OperatorRequiredError
 from sixfold.workflows.history import STATE_BYTES_MAX, Entry, Failure, escape_surrogates
 from sixfold.workflows.loop import WorkflowLoop, get_current_loop, list_handovers
@@ -281,8 +288,8 @@ class Run:
             self._loop.fail(str(error))
 
     def _encode_start(self, workflow: AnyWorkflow, event: Any) -> tuple[str, bytes]:
-        if type(event) is not workflow.on:
-            self._loop.fail(f"{workflow.name} starts with a {workflow.on.__name__}, found a {type(event).__name__}")
+        if problem := workflow.find_start_problem(event):
+            self._loop.fail(problem)
         return self._call_or_fail(workflow.get_run_id, event), self._call_or_fail(workflow.encode_event, event)
 
     def _to_error(
@@ -316,7 +323,7 @@ class _Logger:
 
 async def call_body(workflow: AnyWorkflow, data: bytes, run: Run, loop: WorkflowLoop) -> Any:
     """Calls the body with the encoded start event `data`."""
-    event = _decode(loop, stored_values.get_codec(workflow.on), data, "the event that started the run")
+    event = _decode(loop, get_event_codec(workflow.on), data, "the event that started the run")
     return await workflow.body(event, run)
 
 

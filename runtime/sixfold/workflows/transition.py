@@ -21,9 +21,9 @@ from sixfold.invocation.effects import Effects
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
 from sixfold.worker import retry
-from sixfold.workflows import deadlines, failures, history, inbox, redrive, repeats, store, stored_values, unreceived
+from sixfold.workflows import deadlines, failures, history, inbox, redrive, repeats, store, unreceived
 from sixfold.workflows.cache import ExecutionCache
-from sixfold.workflows.declaration import AnyWorkflow
+from sixfold.workflows.declaration import AnyWorkflow, get_event_codec
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError, StuckError, UndeliverableError
 from sixfold.workflows.history import Action, Command, Entry, EntryKind, Failure, Outcome, Waiting
@@ -232,7 +232,7 @@ class Transition:
         for cls in self._workflow.by:
             if cls.__event__.type == message.name and message.parent is None:
                 with contextlib.suppress(errors.PermanentError, row_codec.RowTypeError):  # the event lacks the field
-                    run_id = self._workflow.get_run_id(stored_values.get_codec(cls).decode(message.data))
+                    run_id = self._workflow.get_run_id(get_event_codec(cls).decode(message.data))
         if run_id != message.run_id:
             self._ctx.emit(msgspec.structs.replace(message, run_id=run_id, failure=b""))
         return run_id != message.run_id

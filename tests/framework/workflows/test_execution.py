@@ -384,7 +384,7 @@ async def poll() -> None:
         (lambda run: run.receive(), "got no event type"),
         (lambda run: run.emit(Order()), "uses the event Order, but emits= has Approved"),
         (lambda run: run.child(divide, Order()), "uses the child divide, but children= has ship"),
-        (lambda run: run.child(ship, Approved()), "ship starts with a Order, found a Approved"),
+        (lambda run: run.child(ship, Approved()), "ship starts with a Order, found Approved"),
         (lambda run: run.child(ship, Order(order_id="")), "expected a run id of 1 to 500 bytes"),
         (lambda run: run.again(Order(order_id="o-2")), "for the run 'o-2', expected 'o-1'"),
         (lambda run: run.step(charge, Order()), "argument of the step charge .*annotate its type"),
