@@ -6,7 +6,9 @@ import asyncio
 import functools
 import importlib
 import inspect
+import os
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -29,16 +31,38 @@ LINES_MAX = 130
 VARIABLE_NAME = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if any(block.kind == "python" for block in page.blocks)], ids=str
-)
-async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a reader saves it: blocks that name a file in that file, all others in one. It is imported, and its tests pass."""
+def join_python_blocks(page: Page) -> dict[str, str]:
     files: dict[str, str] = {}
     for block in page.blocks:
         if block.kind == "python":
             name = block.file or "page_example.py"
             files[name] = f"{files.get(name, '')}\n\n{block.text}"
+    return files
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_mypy_accepts_the_python_of_the_guides(tmp_path: Path) -> None:
+    """One run checks all guides, each as a package. It takes Sixfold's types from the cache of `make types`."""
+    for page in (page for page in PAGES if page.path.parent.name == "guides"):
+        files = join_python_blocks(page)
+        package = tmp_path / "guides" / page.path.stem.replace("-", "_")
+        package.mkdir(parents=True)
+        siblings = "|".join(name.removesuffix(".py") for name in files)
+        for name, text in files.items():
+            (package / name).write_text(re.sub(rf"(?m)^from ({siblings}) import", r"from .\1 import", text))
+    command = [sys.executable, "-m", "mypy", "--package", "guides"]
+    environment = os.environ | {"MYPYPATH": str(tmp_path)}
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if any(block.kind == "python" for block in page.blocks)], ids=str
+)
+async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As a reader saves it: blocks that name a file in that file, all others in one. It is imported, and its tests pass."""
+    files = join_python_blocks(page)
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     monkeypatch.syspath_prepend(tmp_path)

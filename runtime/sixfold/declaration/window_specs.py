@@ -9,13 +9,15 @@ import datetime
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
 from sixfold import errors
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
-from sixfold_events import AnyEvent
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 WINDOWS_PER_EVENT_MAX = 1_000
 """Maximum number of hopping windows per event. Each is a row to write."""
@@ -31,13 +33,13 @@ class WindowError(errors.SixfoldError, ValueError):
     """The declaration of a window is invalid."""
 
 
-class ClosedWindow(NamedTuple):
+class ClosedWindow[A = Any](NamedTuple):
     """A window with its final aggregate. Times are Unix milliseconds; `end_ms` is exclusive."""
 
     key: str
     start_ms: int
     end_ms: int
-    value: Any
+    value: A
 
 
 def _omit_result(window: ClosedWindow) -> None:
@@ -57,14 +59,16 @@ def _to_ms(duration: Duration) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Spec:
+class _Spec[A]:
+    """`A` is the type of the aggregate."""
+
     name: str
     """Name of the table that stores the windows."""
-    add: Callable[[Any, Any], Any]
+    add: Callable[[A, Any], A]
     """Aggregation function: (aggregate, value) → new aggregate."""
-    initial: Any = None
+    initial: A | None = None
     """Initial aggregate. Each window gets its own copy."""
-    value_type: Any = None
+    value_type: TypeForm[A] | None = None
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`; for an int, `int | float`."""
     grace_s: Duration = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
@@ -73,8 +77,8 @@ class _Spec:
 
     By default it waits until its key has received nothing for a day, and the function has no lag. None: without a limit.
     """
-    result: Callable[[ClosedWindow], AnyEvent | None] = _omit_result
-    """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
+    result: Callable[[ClosedWindow[A]], object] = _omit_result
+    """Returns what the function emits when a window closes, or None: an event, or a value for the topic in `emits=`."""
 
     def __post_init__(self) -> None:
         if self.grace_s is _REQUIRED:
@@ -149,7 +153,7 @@ class _Spec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _FixedSizeSpec(_Spec):
+class _FixedSizeSpec[A](_Spec[A]):
     """The options of windows that all have the same size."""
 
     size_s: Duration
@@ -164,7 +168,7 @@ class _FixedSizeSpec(_Spec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tumbling(_FixedSizeSpec):
+class Tumbling[A = Any](_FixedSizeSpec[A]):
     """Consecutive windows of fixed size. Each event belongs to one window."""
 
     @functools.cached_property
@@ -173,7 +177,7 @@ class Tumbling(_FixedSizeSpec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hopping(_FixedSizeSpec):
+class Hopping[A = Any](_FixedSizeSpec[A]):
     """Overlapping windows of fixed size that start every `step_s`.
 
     Each event belongs to size / step windows, and counts in all or none of them: it is late when the first has closed.
@@ -202,7 +206,7 @@ class Hopping(_FixedSizeSpec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sliding(_FixedSizeSpec):
+class Sliding[A = Any](_FixedSizeSpec[A]):
     """Sliding windows: each event at time t has its own window, from t - `size_s` (exclusive) to t.
 
     `Window.add` returns the aggregate of this window, over the events that have arrived. There is no `result`. An event
@@ -223,7 +227,7 @@ class Sliding(_FixedSizeSpec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Session(_Spec):
+class Session[A = Any](_Spec[A]):
     """Session windows: the events of a key are in one session while they are less than `gap_s` seconds apart.
 
     A session ends `gap_s` seconds after its last event. An event is late if it is before the end of a closed session of
@@ -233,7 +237,7 @@ class Session(_Spec):
     idle_s: Duration | None = 86400
     """As for other windows, but 86400 by default, because most sessions are not followed by an event."""
     gap_s: Duration
-    merge: Callable[[Any, Any], Any]
+    merge: Callable[[A, A], A]
     """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""
 
     def __post_init__(self) -> None:
@@ -246,3 +250,4 @@ class Session(_Spec):
 
 
 Spec = Tumbling | Hopping | Sliding | Session
+type SpecOf[A] = Tumbling[A] | Hopping[A] | Sliding[A] | Session[A]

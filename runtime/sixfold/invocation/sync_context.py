@@ -133,28 +133,28 @@ class SyncTable[T]:
         self._table.delete(key)
 
 
-class SyncWindow:
+class SyncWindow[A = Any]:
     """A `Window` for plain handlers. It has the same methods, without `await`."""
 
-    def __init__(self, window: windows.Window, portal: Portal) -> None:
+    def __init__(self, window: windows.Window[A], portal: Portal) -> None:
         self._window = window
         self._changes = window._changes  # noqa: SLF001 (handlers must not see it)
         self._portal = portal
 
-    def add(self, key: KeyValue, at_ms: windows.Time, value: Any) -> Any:
+    def add(self, key: KeyValue, at_ms: windows.Time, value: Any) -> A:
         """See `Window.add`."""
         with self._changes.store.thread_lock:
             self._portal.check_open()
             self._changes.pending_adds += 1
             try:
-                return self._window._add_nowait(key, at_ms, value)  # noqa: SLF001
+                return self._window._add_nowait(key, at_ms, value)  # type: ignore[no-any-return]  # noqa: SLF001
             except UnreadRowError:
                 pass
             finally:
                 self._changes.pending_adds -= 1
             return self._portal.call(self._window.add, key, at_ms, value)
 
-    def get(self, key: KeyValue) -> list[windows.OpenWindow]:
+    def get(self, key: KeyValue) -> list[windows.OpenWindow[A]]:
         """See `Window.get`."""
         with self._changes.store.thread_lock:
             return self._portal.call(self._window.get, key)
@@ -201,7 +201,7 @@ class SyncContext(BaseContext, SyncResources):
         """See `Context.table`."""
         return SyncTable(self._open_table(name, value_type), _require_portal(self._portal, self._effects.function))
 
-    def window(self, spec: windows.Spec) -> SyncWindow:
+    def window[A](self, spec: windows.SpecOf[A]) -> SyncWindow[A]:
         """See `Context.window`."""
         portal = _require_portal(self._portal, self.function)
         with portal.windows_lock:

@@ -46,7 +46,7 @@ import msgspec
 
 from sixfold import errors, times
 from sixfold.bus.base import ROW_BYTES_MAX
-from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
+from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, SpecOf, Tumbling
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, to_key_text
@@ -69,6 +69,7 @@ __all__ = [
     "OpenWindow",
     "QuietKeySweep",
     "Spec",
+    "SpecOf",
     "Window",
     "close_due",
     "list_open",
@@ -108,13 +109,13 @@ class LateEventError(errors.PermanentError):
     """A window of the event is already closed. The value was added to no window."""
 
 
-class OpenWindow(NamedTuple):
+class OpenWindow[A = Any](NamedTuple):
     """A window with its aggregate so far. Times are Unix milliseconds; `end_ms` is exclusive."""
 
     key: str
     start_ms: int
     end_ms: int
-    value: Any
+    value: A
 
 
 class _Span(NamedTuple):
@@ -282,7 +283,7 @@ Time = float | datetime.datetime
 """Unix milliseconds, or a datetime with a time zone."""
 
 
-class Window:
+class Window[A = Any]:
     """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
 
     __slots__ = ("_changes", "_clock_ms", "_now_ms", "_owner", "_spec")
@@ -295,7 +296,7 @@ class Window:
         self._now_ms = now_ms
         self._owner = owner
 
-    def add(self, key: KeyValue, at_ms: Time, value: Any) -> Coroutine[Any, Any, Any]:
+    def add(self, key: KeyValue, at_ms: Time, value: Any) -> Coroutine[Any, Any, A]:
         """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
 
         For `Hopping`, this is the aggregate of the earliest of these windows. Raises LateEventError if one of them is
@@ -353,7 +354,7 @@ class Window:
         changes.progress = progress
         return aggregate
 
-    async def get(self, key: KeyValue) -> list[OpenWindow]:
+    async def get(self, key: KeyValue) -> list[OpenWindow[A]]:
         """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
         text = self._encode_key(key).decode()
         store = self._changes.store

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import AsyncIterator, Awaitable
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, assert_type
 
 from sixfold import (
     App,
+    ClosedWindow,
     Context,
     Event,
     Function,
     PermanentError,
     Publisher,
     Retry,
+    Session,
     SyncContext,
     TemporaryError,
+    Tumbling,
     function,
 )
 from sixfold.bus import Bus, Position, open_bus
@@ -149,3 +154,34 @@ async def testing() -> None:
         assert_type(await harness.dead_letters(accept), list[DeadLetter])
         assert_type(await invoke(accept, placed, process=harness.process), Invocation)
         await harness.emitted(str)  # type: ignore[type-var]
+
+
+# A window has the type of its aggregate, and its result is any value.
+SUMS = Tumbling(
+    name="sums", size_s=60, grace_s=0, initial=0, add=operator.add, result=lambda w: {"n": assert_type(w.value, int)}
+)
+LISTS = Session(
+    name="lists",
+    gap_s=60,
+    grace_s=0,
+    initial=[],
+    value_type=list[Decimal],
+    add=lambda old, new: [*old, new],
+    merge=operator.add,
+)
+
+
+def to_text(window: ClosedWindow[str]) -> str:
+    return window.value
+
+
+Tumbling(name="other", size_s=60, grace_s=0, initial=0, add=operator.add, result=to_text)  # type: ignore[arg-type]
+
+
+async def add_async(ctx: Context) -> None:
+    assert_type(await ctx.window(SUMS).add("key", 0, 1), int)
+    assert_type((await ctx.window(LISTS).get("key"))[0].value, list[Decimal])
+
+
+def add_plain(ctx: SyncContext) -> None:
+    assert_type(ctx.window(SUMS).add("key", 0, 1), int)
