@@ -123,136 +123,6 @@ async def _refresh_cluster(client: Any) -> Any:
     return network.cluster
 
 
-# Reading: one fetch at a time, which the broker answers as soon as there is a record.
-
-_OUT_OF_RANGE = kafka.OffsetOutOfRangeError.errno
-
-
-class Inbox:
-    """Reads one partition for a `Channel`, the bus's fast low-level connection.
-
-    It sends Kafka's Fetch requests directly to the partition's leader.
-    """
-
-    def __init__(
-        self,
-        bootstrap: str,
-        partition: TopicPartition,
-        offset: int | None,
-        *,
-        admin: admin.TopicAdmin,
-        reader: offsets.OffsetReader,
-        clock: clocks.Clock,
-        settings: KafkaSettings,
-    ) -> None:
-        self._bootstrap = bootstrap
-        self._partition = partition
-        self._start_offset = offset
-        self._offset = 0
-        self._record_bytes = 0.0
-        """Average stored size of the last records, including overhead."""
-        self._reader = reader
-        self._clock = clock
-        self._settings = settings
-        self._admin = admin
-        self._brokers = LeaderConnections(admin, settings)
-        self._epochs = leader_epochs.EpochTracker(admin, clock)
-
-    async def seek_to_start(self) -> None:
-        """Determines the first offset to read."""
-        versions = await self._admin.fetch_versions([self._partition.topic])
-        if log := positions.get_log_version(versions, self._partition):
-            self._epochs.logs[self._partition] = log
-        self._epochs.unconfirmed.add(self._partition)
-        self._offset = (
-            (await self._reader.fetch_ranges([self._partition]))[self._partition].end
-            if self._start_offset is None
-            else self._start_offset
-        )
-
-    def close(self) -> None:
-        """Disconnects."""
-        self._brokers.close()
-
-    async def receive(self, wait_s: float, count: int) -> list[Record]:
-        """Returns the next records once there are about `count` of them, or after `wait_s`."""
-        deadline_s = self._clock.monotonic() + wait_s
-        remaining_s = wait_s
-        while True:
-            records = await self._fetch(remaining_s, count)
-            if records:
-                return records
-            remaining_s = deadline_s - self._clock.monotonic()
-            if remaining_s <= 0:
-                return []
-            if records is None:
-                await self._clock.sleep(min(remaining_s, self._settings.retry_backoff_ms / 1000))
-
-    async def _fetch(self, wait_s: float, count: int) -> list[Record] | None:
-        """Sends one fetch request to the partition's leader, and returns the records. None if no usable response came.
-
-        The broker waits up to `wait_s` for about `count` records.
-        """
-        leader = self._brokers.get_connection(self._partition)
-        if leader is None:
-            await self._brokers.open([self._partition])
-            leader = self._brokers.get_connection(self._partition)
-            if leader is None:
-                return None
-        request = FetchRequest(
-            {self._partition: FetchPosition(self._offset, self._epochs.get_epoch(self._partition))},
-            wait_ms=int(min(wait_s, self._settings.request_timeout_s / 3) * 1000),
-            bytes_max=self._settings.fetch_partition_bytes,
-            partition_bytes_max=self._settings.fetch_partition_bytes,
-            bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
-            is_read_committed=False,
-        )
-        try:
-            response = await leader.send(request)
-            result = response.partitions.get(self._partition)
-            if code := response.error_code if result is None else result.error_code:
-                await self._handle_error_code(code)
-                return None
-            self._epochs.unconfirmed.clear()
-            data = b"" if result is None else result.records
-            fetched = batch_reader.FetchedRecords(self._partition, data, self._offset)
-            records = list(fetched)
-        except (*CONNECTION_ERRORS, batch_reader.DamagedBatchError):
-            leader.close()
-            return None
-        self._offset = fetched.next_fetch_offset
-        if records:
-            self._record_bytes = len(data) / len(records)
-        return records
-
-    async def _handle_error_code(self, code: int) -> None:
-        error = error_codes.get_class(code)
-        if code in leader_epochs.EPOCH_ERRORS:
-            self._brokers.forget(self._partition)
-            with contextlib.suppress(BusUnavailableError):  # the next fetch is rejected again
-                await self._follow_change()
-        elif code == _OUT_OF_RANGE:
-            if await self._follow_change():
-                return
-            self._offset = (await self._reader.fetch_ranges([self._partition]))[self._partition].start
-        elif error.retriable:
-            self._brokers.forget(self._partition)
-        else:
-            operation = f"reading {self._partition.topic}:{self._partition.partition}"
-            raise connection.to_bus_error(self._bootstrap, operation, error())
-
-    async def _follow_change(self) -> bool:
-        """Continues in the partition's current log, where it diverges. Returns whether the log has changed."""
-        change = (await self._epochs.find_changes([self._partition])).get(self._partition)
-        if change is None:
-            return False
-        if self._offset > change.common_end:
-            leader_epochs.log_truncation(self._partition, self._offset, change.common_end, None)
-            self._offset = change.common_end
-        self._epochs.accept(self._partition, change)
-        return True
-
-
 _UNKNOWN = kafka.UnknownTopicOrPartitionError.errno
 _TOO_LARGE = (kafka.MessageSizeTooLargeError.errno, kafka.RecordListTooLargeError.errno)
 RESEND_DELAY_MAX_S = 1.0
@@ -407,9 +277,9 @@ class Outbox:
 
 
 class KafkaChannel:
-    """The `Channel` on Kafka: reads `partition` and writes to any partition, with low delay.
+    """The `Channel` on Kafka: reads `partition` from `offset` or from its end, and writes to any partition.
 
-    Reading starts at `offset`, or at the end of the partition if `offset` is None.
+    It sends one fetch at a time directly to the partition's leader, which responds as soon as there is a record.
     """
 
     def __init__(
@@ -423,28 +293,119 @@ class KafkaChannel:
         clock: clocks.Clock,
         settings: KafkaSettings,
     ) -> None:
+        self._bootstrap = bootstrap
         self._partition = partition
+        self._start_offset = offset
+        self._offset = 0
+        self._record_bytes = 0.0
+        """Average stored size of the last records, including overhead."""
+        self._reader = reader
+        self._clock = clock
+        self._settings = settings
         self._admin = admin
-        self._inbox = Inbox(bootstrap, partition, offset, admin=admin, reader=reader, clock=clock, settings=settings)
+        self._brokers = LeaderConnections(admin, settings)
+        self._epochs = leader_epochs.EpochTracker(admin, clock)
         self._outbox = Outbox(bootstrap, admin, clock, settings)
 
     async def __aenter__(self) -> Self:
         self._admin.connector.check_apis(api_versions.CHANNEL)
         await self._admin.check(self._partition)
-        await self._inbox.seek_to_start()
+        versions = await self._admin.fetch_versions([self._partition.topic])
+        if log := positions.get_log_version(versions, self._partition):
+            self._epochs.logs[self._partition] = log
+        self._epochs.unconfirmed.add(self._partition)
+        self._offset = (
+            (await self._reader.fetch_ranges([self._partition]))[self._partition].end
+            if self._start_offset is None
+            else self._start_offset
+        )
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._inbox.close()
+        self._brokers.close()
         await self._outbox.close()
-
-    async def receive(self, *, wait_s: float, count: int = 1) -> list[Record]:
-        return await self._inbox.receive(wait_s, count)
 
     async def store(self, records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
         await self._outbox.store(records, partitions)
 
     async def send(self, record: NewRecord) -> None:
         self._outbox.send(record)
+
+    async def receive(self, *, wait_s: float, count: int = 1) -> list[Record]:
+        deadline_s = self._clock.monotonic() + wait_s
+        remaining_s = wait_s
+        while True:
+            records = await self._fetch(remaining_s, count)
+            if records:
+                return records
+            remaining_s = deadline_s - self._clock.monotonic()
+            if remaining_s <= 0:
+                return []
+            if records is None:
+                await self._clock.sleep(min(remaining_s, self._settings.retry_backoff_ms / 1000))
+
+    async def _fetch(self, wait_s: float, count: int) -> list[Record] | None:
+        """Sends one fetch request to the partition's leader, and returns the records. None if no usable response came.
+
+        The broker waits up to `wait_s` for about `count` records.
+        """
+        leader = self._brokers.get_connection(self._partition)
+        if leader is None:
+            await self._brokers.open([self._partition])
+            leader = self._brokers.get_connection(self._partition)
+            if leader is None:
+                return None
+        request = FetchRequest(
+            {self._partition: FetchPosition(self._offset, self._epochs.get_epoch(self._partition))},
+            wait_ms=int(min(wait_s, self._settings.request_timeout_s / 3) * 1000),
+            bytes_max=self._settings.fetch_partition_bytes,
+            partition_bytes_max=self._settings.fetch_partition_bytes,
+            bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
+            is_read_committed=False,
+        )
+        try:
+            response = await leader.send(request)
+            result = response.partitions.get(self._partition)
+            if code := response.error_code if result is None else result.error_code:
+                await self._handle_error_code(code)
+                return None
+            self._epochs.unconfirmed.clear()
+            data = b"" if result is None else result.records
+            fetched = batch_reader.FetchedRecords(self._partition, data, self._offset)
+            records = list(fetched)
+        except (*CONNECTION_ERRORS, batch_reader.DamagedBatchError):
+            leader.close()
+            return None
+        self._offset = fetched.next_fetch_offset
+        if records:
+            self._record_bytes = len(data) / len(records)
+        return records
+
+    async def _handle_error_code(self, code: int) -> None:
+        error = error_codes.get_class(code)
+        if code in leader_epochs.EPOCH_ERRORS:
+            self._brokers.forget(self._partition)
+            with contextlib.suppress(BusUnavailableError):  # the next fetch is rejected again
+                await self._follow_change()
+        elif code == kafka.OffsetOutOfRangeError.errno:
+            if await self._follow_change():
+                return
+            self._offset = (await self._reader.fetch_ranges([self._partition]))[self._partition].start
+        elif error.retriable:
+            self._brokers.forget(self._partition)
+        else:
+            operation = f"reading {self._partition.topic}:{self._partition.partition}"
+            raise connection.to_bus_error(self._bootstrap, operation, error())
+
+    async def _follow_change(self) -> bool:
+        """Continues in the partition's current log, where it diverges. Returns whether the log has changed."""
+        change = (await self._epochs.find_changes([self._partition])).get(self._partition)
+        if change is None:
+            return False
+        if self._offset > change.common_end:
+            leader_epochs.log_truncation(self._partition, self._offset, change.common_end, None)
+            self._offset = change.common_end
+        self._epochs.accept(self._partition, change)
+        return True

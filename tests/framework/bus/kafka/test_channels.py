@@ -54,9 +54,9 @@ async def test_the_last_sent_record_is_sent_again_after_a_disconnect(
             assert values(await channel.receive(wait_s=20)) == [1]
             waits = asyncio.create_task(channel.receive(wait_s=20))
             await eventually(
-                lambda: any(leader._pending for leader in channel._inbox._brokers._connections.values()), "it asks"
+                lambda: any(leader._pending for leader in channel._brokers._connections.values()), "it asks"
             )
-            disconnect(channel._inbox._brokers)
+            disconnect(channel._brokers)
             disconnect(channel._outbox._brokers)
             await channel.store([NewRecord(topic, b"2")], [0])
             numbers = values(await waits)
