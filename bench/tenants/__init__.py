@@ -1,0 +1,1 @@
+"""Whether each tenant gets its share of a function with `per_key=`, while others flood it."""
