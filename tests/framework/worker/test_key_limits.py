@@ -1,4 +1,4 @@
-"""`per_key=`. All but the last tests run on virtual time. `tests/models/worker.py` checks limits and order with faults."""
+"""`per_key=`. Most tests run on virtual time. `tests/models/worker.py` checks limits and order with faults."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import dataclasses
 import itertools
 import threading
 from collections import defaultdict
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from sixfold import Batch, Breaker, Context, PerKey, PermanentError, Retry, TemporaryError, function
-from sixfold.bus import TopicSpec
+from sixfold.bus import TopicPartition, TopicSpec
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker.dead_letters import DeadLetters
 
@@ -109,6 +111,26 @@ def test_a_slow_rate_starts_at_once_counts_only_calls_and_holds_through_a_restar
         after_restart_s, usual_s = endpoints.list_gaps_s("a")
         assert 3600 <= after_restart_s < 3605
         assert usual_s == 3600
+
+    simulation.run(scenario())
+
+
+@pytest.mark.parametrize(("attempt", "attempts_max", "gap_s"), [(1, 10, 0), (2, 10, 1), (1, 3, 1)])
+def test_interrupted_calls_run_alone_only_after_a_second_attempt_or_if_few_are_left(
+    attempt: int, attempts_max: int, gap_s: int, tmp_path: Path
+) -> None:
+    async def scenario() -> None:
+        endpoints = Endpoints(PerKey(concurrency=4), retry=Retry(attempts_max=attempts_max))
+        async with endpoints.open_harness() as harness:
+            await harness.stop()
+            await harness.publish(*list_hooks("a", 4, call_s=1), topic="hooks")
+            with Journal(tmp_path, "test", "deliver", slots=16) as journal:
+                journal.interrupted_attempts[TopicPartition("deliver.by-key", 0)] = dict.fromkeys(range(4), attempt)
+                harness._runners[0].journal = journal
+                harness.start()
+                await harness.until_idle()
+                await harness.stop()
+        assert list(map(round, endpoints.list_gaps_s("a"))) == [gap_s] * 3
 
     simulation.run(scenario())
 
