@@ -16,6 +16,8 @@ HOT_KEY_CASES = {
     "key-calls-uncounted": [2],
     "original-key-ignored": [2],
     "overtaking-not-stored": [53],
+    "batch-forgotten": [3, 15, 17, 27],
+    "batch-not-awaited": [3, 15, 17, 27],
 }
 """Seeds that find a planted fault."""
 

@@ -60,6 +60,8 @@ PER_KEY_EVERY = 11
 """Two seeds in this many have `per_key=`."""
 PAUSE_S = 0.4
 """The `delay_s` of each TemporaryError, with `per_key=`."""
+REPEATABLE_SEEDS = (3, 5)
+"""A seed with one of these remainders of 12 has repeatable batches, unless it has `per_key=`."""
 SHORT_DEDUPE_S = 40.0
 """With a hot key. Each duplicate is published within this time after its original, but may wait much longer."""
 ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
@@ -133,6 +135,10 @@ class Program:
         return self.ordering != "none" and self.retry.mode == "in_place"
 
     @property
+    def is_repeatable(self) -> bool:
+        return self.batch is not None and self.batch.repeatable
+
+    @property
     def has_strays(self) -> bool:
         return any(step.stray for step in self.steps)
 
@@ -184,6 +190,8 @@ def draw_program(seed: int, rng: random.Random) -> Program:
             revoke_s=rng.choice([0.1, LIMITS.revoke_s]),
         ),
     )
+    if seed % 12 in REPEATABLE_SEEDS and not has_key_limits(seed):
+        program = make_repeatable(program, rng)
     program = dataclasses.replace(program, steps=draw_steps(program, rng))
     if seed % HOT_KEYS_EVERY == 1:
         return add_hot_key(program, rng)
@@ -234,6 +242,21 @@ def add_key_limits(program: Program, rng: random.Random) -> Program:
         dedupe_s=LATER.total_seconds(),
         steps=steps,
         settings=settings,
+    )
+
+
+def make_repeatable(program: Program, rng: random.Random) -> Program:
+    """Gives a program repeatable batches, the options that these allow, and crashes between a call and its commit."""
+    is_unordered = program.topics > 1 or program.ordering == "none"
+    return dataclasses.replace(
+        program,
+        has_tables=False,
+        ordering="none" if is_unordered else "partition",
+        delivery="exactly-once" if is_unordered and program.delivery == "effectively-once" else program.delivery,
+        retry=dataclasses.replace(program.retry, mode="in_place"),
+        batch=Batch(size=rng.randint(1, 8), window_s=rng.choice([0, 0.05]), repeatable=True),
+        raises=rng.random() < 0.5,
+        faults=dataclasses.replace(program.faults, crash_before_commit=rng.choice([0.05, 0.2, 0.4])),
     )
 
 
@@ -404,7 +427,8 @@ def compute_expected(program: Program) -> Results:
     for step in steps:
         if find_skip_reason(program, step):
             continue
-        if step.error in ("permanent", "broken") or step.stray:
+        is_final = program.is_repeatable and not program.raises  # `ctx.fail` then allows no retry
+        if step.error in ("permanent", "broken") or step.stray or (step.error and is_final):
             results.dead_letters.append((step.number, 1))
             continue
         if step.failures == program.retry.attempts_max:
@@ -495,6 +519,8 @@ class Run:
         self.calls: list[tuple[float, int, int]] = []
         """Time, step and attempt of each call of the handler."""
         self.limited_calls: list[Call] = []
+        self.batches: list[tuple[str, tuple[tuple[str, int, int], ...]]] = []
+        """For each call with a repeatable batch: its id, and the positions of its records."""
         self.output_records: list[Record] = []
         self.counts = OutcomeCounts()
         """What the function has reported at the end."""
@@ -579,6 +605,12 @@ class Run:
         return await table.get(step.key, 0)
 
     async def _handle_batch(self, events: list[Any], ctx: BatchContext) -> None:
+        if self.program.is_repeatable:
+            members = tuple((record.topic, record.partition, record.offset) for record in ctx.records)
+            self.batches.append((ctx.batch_id, members))
+            assert self._runner is not None
+            batch = Batch(size=1 + len(self.batches) % 8, window_s=0.05, repeatable=True)  # for the next worker
+            self._runner.function = dataclasses.replace(self._runner.function, batch=batch)
         for index, event in enumerate(events):
             try:
                 await self._handle(event, ctx[index])
@@ -771,6 +803,15 @@ def check_key_limits(limits: PerKey, calls: Sequence[Call], bus: str) -> None:
             assert len(keys) == len(set(keys)), f"calls differ from the order, as they overlap: {running}"
 
 
+def check_batches(batches: Sequence[tuple[str, tuple[tuple[str, int, int], ...]]]) -> None:
+    """An id always has the same members, and no record is in two batches."""
+    members_by_id = dict(batches)
+    ids_by_member = {member: batch_id for batch_id, members in batches for member in members}
+    for batch_id, members in batches:
+        expect_equal(f"the members of the batch {batch_id}", members, members_by_id[batch_id])
+        expect_equal(f"the batches of {members}", {ids_by_member[member] for member in members}, {batch_id})
+
+
 async def check(seed: int, bus: str) -> object:
     rng = random.Random(seed)
     program = draw_program(seed, rng)
@@ -785,6 +826,7 @@ async def check(seed: int, bus: str) -> object:
     run = Run(program, bus, rng)
     try:
         results = await run.execute()
+        check_batches(run.batches)
         check_outcomes(program, results)
         if program.per_key is not None:
             check_key_limits(program.per_key, run.limited_calls, bus)

@@ -14,11 +14,14 @@ attempt; nothing is lost. A function with tables never gets so far ahead (`worke
 from __future__ import annotations
 
 import base64
+import hashlib
 import itertools
 import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
+
+import msgspec
 
 from sixfold import base64url, errors
 from sixfold.bus.base import Bus, Record, TopicPartition
@@ -55,7 +58,13 @@ PARKED_PREFIX = "parked:"
 """Part with the exceptions from ``gaps:``: the hash, the distance and the length of each `ParkedSpan`."""
 KEY_ORDER_PREFIX = "key-order:"
 """Part that is 1 if no record in ``gaps:`` has overtaken another one of its key. Only then can a span describe a key."""
+BATCH_PREFIX = "batch:"
+"""Part with the `PendingBatch`."""
+REPEATABLE_PREFIX = "batch-ids:"
+"""Part that is 1 if the function has repeatable batches. A rewind may not know its declaration."""
+_BATCH = re.compile(r"([0-9]{1,19})\.([0-9a-f]{16})\.([0-9a-f-]{1,60})")
 _PREFIXES = (
+    BATCH_PREFIX,
     PARKED_PREFIX,
     PREFIX,
     ATTEMPTS_PREFIX,
@@ -88,6 +97,42 @@ class ParkedSpan(NamedTuple):
     """CRC-32."""
     first: int
     end: int
+
+
+class PendingBatch(NamedTuple):
+    """A repeatable batch that a handler may have got (`worker/repeatable_processor.py`)."""
+
+    end: int
+    """Its members are the unfinished records before this offset. In a header, it counts from the header's record."""
+    digest: str
+    """See `digest_records`."""
+    id: str
+
+    def encode(self) -> str:
+        return ".".join(map(str, self))
+
+    @classmethod
+    def parse(cls, text: str) -> PendingBatch | None:
+        """Returns None if `text` is empty or damaged."""
+        match = _BATCH.fullmatch(text)
+        return None if match is None else cls(int(match[1]), match[2], match[3])
+
+
+def digest_records(records: Iterable[Record]) -> str:
+    """Returns a hash of the members of a batch."""
+    members = [(record.offset, record.key, record.value) for record in records]
+    return hashlib.sha256(msgspec.msgpack.encode(members)).hexdigest()[:16]
+
+
+def decode_batch(text: str) -> PendingBatch | None:
+    """Reads the part ``batch:`` of `text`; None if it is missing or damaged."""
+    return PendingBatch.parse(get_part(BATCH_PREFIX, text))
+
+
+def format_batch_rewind(function: str, partition: TopicPartition) -> str:
+    """Returns the command that gives up the pending batch of `partition`, so that its records enter new ones."""
+    place = f"--topic {partition.topic} --partition {partition.partition}"
+    return f"`sixfold rewind {function} --to committed {place} --new-batch-ids`"
 
 
 class Finished(NamedTuple):
@@ -203,7 +248,9 @@ def decode_read(position: int, text: str) -> int:
 def find_end(position: int, text: str) -> int:
     """Returns the offset after the last record that the committed offset `position` or its `text` says anything about."""
     finished = decode(position, text)
-    range_ends = (span[-1] for span in (*finished.ranges, *finished.parked))
+    range_ends = [span[-1] for span in (*finished.ranges, *finished.parked)]
+    if batch := decode_batch(text):
+        range_ends.append(batch.end)
     return max(decode_read(position, text), *range_ends, max(decode_attempts(position, text), default=-1) + 1)
 
 
@@ -214,6 +261,9 @@ def restrict(position: int, text: str, *, start: int, end: int | None = None) ->
     ranges = [(max(first, start), min(last, end)) for first, last in finished.ranges]
     parked = [span._replace(end=min(span.end, end)) for span in finished.parked]
     attempts = {offset: count for offset, count in decode_attempts(position, text).items() if offset < end}
+    if batch := decode_batch(text):  # if only some members remain, its digest stops the function
+        batch = batch._replace(end=min(batch.end, end))
+        text = replace_parts(text, (BATCH_PREFIX,), BATCH_PREFIX + batch.encode() if start < batch.end else "")
     parts = (
         *(
             part

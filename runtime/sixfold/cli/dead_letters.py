@@ -98,6 +98,7 @@ async def redrive(
     offsets = _select_offsets(function, numbers, include_all=include_all)
     result = await _redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max, out_of_order=out_of_order)
     data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
+    data["incomplete"] = result.incomplete
     text = f"dead letters sent back to {function}: {len(result.sent)}"
     if result.looping:
         preview = ", ".join(map(str, result.looping[:10]))
@@ -109,6 +110,12 @@ async def redrive(
         text += (
             f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
             f"the original record no longer exists; discard them with `sixfold dlq delete {function}`"
+        )
+    if result.incomplete:
+        preview = ", ".join(map(str, result.incomplete[:10]))
+        text += (
+            f"; {len(result.incomplete)} stay ({preview}): a repeatable batch is sent whole, and other letters of theirs "
+            "were deleted or skipped, or lack their value and need --all"
         )
     if result.sent and not out_of_order:
         text += f"\n{dead_letters.ORDER_NOTE} `sixfold dlq list {function}` then shows it again."

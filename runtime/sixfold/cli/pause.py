@@ -128,6 +128,9 @@ async def rewind_function(
     force: Annotated[
         bool, typer.Option("--force", help="Allow it for Sixfold's services, and for state that cannot be built again.")
     ] = False,
+    new_batch_ids: Annotated[
+        bool, typer.Option("--new-batch-ids", help="Accept new ids for repeatable batches. Required with them.")
+    ] = False,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Move a paused or stopped function to other offsets, to handle events again or to skip them.
@@ -139,7 +142,8 @@ async def rewind_function(
 
     Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
-    request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value, force)
+    table_choice = None if tables is None else tables.value
+    request = rewind.Request(_parse_target(to), topic, partition, table_choice, force, new_batch_ids)
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)
     application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)

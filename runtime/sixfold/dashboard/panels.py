@@ -563,7 +563,7 @@ def _build_actions(view: View, function: AnyFunction, numbers: Sequence[int], su
     async def redrive(_text: str) -> str:
         async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
             result = await letters.redrive(numbers)
-        skipped = len(result.looping) + len(result.missing)
+        skipped = len(result.looping) + len(result.missing) + len(result.incomplete)
         note = f" {skipped} failed too often or have lost their data; see `sixfold dlq redrive`." if skipped else ""
         return f"Sent {len(result.sent)} back to {function.name}.{note} {ORDER_NOTE} It is then listed again."
 

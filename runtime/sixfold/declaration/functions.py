@@ -53,9 +53,17 @@ class Batch:
     bytes_max: int = 6_000_000
     """Total size of the values, plus 200 bytes for each record; the default is Lambda's payload limit. A single record
     may be larger."""
-    bisect: bool = True
+    bisect: bool | None = None
     """Split a failed batch in two halves and retry each, which isolates a bad record. Lambda's
-    BisectBatchOnFunctionError. Without it, all records of the batch become dead letters."""
+    BisectBatchOnFunctionError. Without it, all records of the batch become dead letters. By default it is on, unless
+    the batch is `repeatable`."""
+    repeatable: bool = False
+    """Commit each batch before its call, so that a repeated call gets the same records and the same `ctx.batch_id`. A
+    batch then has the records of one partition. See docs/guides/batches.md."""
+
+    def __post_init__(self) -> None:
+        if self.bisect is None:
+            object.__setattr__(self, "bisect", not self.repeatable)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -439,6 +447,10 @@ class Function[**P, R]:
     def parks_keys(self) -> bool:
         """Whether the records of a slow key can stay in the log (`worker/parking.py`)."""
         return self.ordering == "key" and self.batch is None
+
+    @property
+    def has_repeatable_batches(self) -> bool:
+        return self.batch is not None and self.batch.repeatable
 
     @functools.cached_property
     def overlaps_calls(self) -> bool:
@@ -857,7 +869,7 @@ def function[**P, R](
             )
         check(declared)
         _check_annotations(declared, event, result)
-        if batch is not None and declared.emits and delivery is None:
+        if batch is not None and not batch.repeatable and declared.emits and delivery is None:
             raise _batch_delivery_error(declared)
         return declared
 
@@ -1142,6 +1154,28 @@ _RULES = (
         "{f.batch}: expected size 1 to 10,000, window_s 0 to 300, and bytes_max 1 or more",
     ),
     _Rule(
+        lambda f: f.batch is not None and f.batch.repeatable and bool(f.batch.bisect),
+        "a repeatable batch is never split; remove bisect=True, and report a bad event with ctx.fail",
+    ),
+    _Rule(
+        lambda f: f.has_repeatable_batches and (f.uses_retry_topic or f.retry.age_max_s is not None),
+        'a repeatable batch is retried whole, but Retry(mode="topic") and age_max_s apply to single records; remove them',
+    ),
+    _Rule(
+        lambda f: f.has_repeatable_batches and bool(f.tables),
+        "a repeatable batch cannot have tables, because its other events would keep what they have read from the rows "
+        "of a failed one; keep the tables in another function, and let this one read its outputs",
+    ),
+    _Rule(
+        lambda f: f.has_repeatable_batches and f.ordering == "key",
+        'a repeatable batch is a range of one partition, so ordering="key" cannot spread its keys; set ordering="partition"',
+    ),
+    _Rule(
+        lambda f: f.has_repeatable_batches and f.ordering == "partition" and _may_merge_topics(f),
+        "a repeatable batch has the records of one topic, so it cannot keep the order between several; accept that with "
+        'ordering="none", or declare one function for each topic',
+    ),
+    _Rule(
         lambda f: f.on_failure is not None and f.on_failure in f.topics,
         "on_failure={f.on_failure!r} is also consumed by the function, so failed records would loop; name another "
         "topic",
@@ -1299,6 +1333,11 @@ def _check_distinct_types(function: Function[Any, Any]) -> None:
 def _fits_concurrency(limits: PerKey, concurrency: int) -> bool:
     """Raises FunctionDefinitionError for an invalid rate."""
     return limits.interval_s >= 0 and limits.concurrency in range(1, concurrency + 1)
+
+
+def _may_merge_topics(function: Function[Any, Any]) -> bool:
+    names = function.topic_patterns or {*map(function.get_input_topic, function.filtered_classes), *function.raw_topics}
+    return len(names) > 1 or any(map(topic_patterns.has_wildcard, names))
 
 
 def _is_within_limits(batch: Batch) -> bool:

@@ -230,6 +230,8 @@ class _Steps:
         if has_failures:
             raise splitting.waiting_retries_error(function)
         for partition, entry in self._live.offsets.items():
+            if offset_metadata.decode_batch(entry.metadata):
+                raise errors.UsageError(f"{function.name} has an unfinished repeatable batch; pause it between two")
             if partition.topic == self._topic and entry.offset < (await self._bus.offsets(partition)).start:
                 raise errors.UsageError(f"{self._topic} has deleted unhandled events; first start {function.name}")
 

@@ -49,6 +49,7 @@ class Request(NamedTuple):
     partition: int | None = None
     tables: TableChoice | None = None
     force: bool = False
+    new_batch_ids: bool = False
 
     def format_command(self, name: str) -> str:
         """Returns the command line that makes this request for the function `name`."""
@@ -57,6 +58,8 @@ class Request(NamedTuple):
         words = [str(word) for option in options.items() if option[1] is not None for word in option]
         if self.force:
             words.append("--force")
+        if self.new_batch_ids:
+            words.append("--new-batch-ids")
         return shlex.join(["sixfold", "rewind", name, *words])
 
 
@@ -75,6 +78,8 @@ class PartitionOffsets(NamedTuple):
     """Whether a worker has noted that the function had rows before it began to read this topic."""
     is_late: bool = False
     """The same, if the function's other inputs can explain those rows."""
+    has_batch_ids: bool = False
+    """Whether a worker with repeatable batches has committed the offset."""
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
@@ -174,6 +179,7 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
                 is_compacted=partition.topic in compacted,
                 is_recreated=bool(offset_metadata.get_part(offset_metadata.RECREATED_PREFIX, text)),
                 is_late=bool(offset_metadata.get_part(offset_metadata.LATE_INPUT_PREFIX, text)),
+                has_batch_ids=bool(offset_metadata.get_part(offset_metadata.REPEATABLE_PREFIX, text)),
             )
     return offsets
 
@@ -206,6 +212,13 @@ def build_plan(
     others = list(topology.functions.values())
     inputs = _list_inputs(function, {partition.topic for partition in offsets})
     _check_request(function, request, inputs)
+    has_batch_ids = function.has_repeatable_batches or any(entry.has_batch_ids for entry in offsets.values())
+    if has_batch_ids and not request.new_batch_ids:
+        raise errors.UsageError(
+            f"{function.name} has repeatable batches, and a rewind cannot keep their ids: the events from the new offsets "
+            "on get other batches, also those of an unfinished one. Delete what the function has written for these events, "
+            "or accept that it is written twice, and add --new-batch-ids"
+        )
     selected = _select_partitions(function, request, offsets)
     moves = []
     replayed = set[int]()
@@ -656,7 +669,7 @@ async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
 async def _build_offsets(bus: Bus, plan: Plan) -> dict[TopicPartition, OffsetAndMetadata]:
     """Where the rows stay, so does the evidence that an input was created again. A later rewind needs it."""
     texts = await bus.committed_metadata(plan.function)
-    prefixes = (offset_metadata.RECREATED_PREFIX, offset_metadata.LATE_INPUT_PREFIX)
+    prefixes = (offset_metadata.RECREATED_PREFIX, offset_metadata.LATE_INPUT_PREFIX, offset_metadata.REPEATABLE_PREFIX)
     emptied_partitions = plan.emptied_partitions
     offsets = {}
     for move in plan.moves:

@@ -132,8 +132,9 @@ class Inbox:
     def transactional[R, A, C](self, handler: Callable[[A, C], R]) -> Callable[[A, C], R]:
         """Runs a plain `def` handler or step in `transaction.atomic()`.
 
-        A repeat is skipped, and has the first call's events, timers and result. Put it below `@function` or `@step`.
-        Raises FunctionDefinitionError.
+        A repeat is skipped, and has the first call's events, timers and result.
+        A batch has one transaction, and the handler gets only its new events.
+        Put it below `@function` or `@step`. Raises FunctionDefinitionError.
         """
         if is_async(handler):
             raise FunctionDefinitionError(f"{format_callable(handler)}: Django's transactions need a plain `def`")
@@ -141,7 +142,7 @@ class Inbox:
         def call(argument: Any, ctx: Any) -> Any:
             if not self._has_alias:
                 _check_routers(InboxEntry, "Inbox")
-            entry = inbox.Entry(ctx, self._expiry.retention)
+            entry = inbox.Entry(argument, ctx, self._expiry.retention)
             if self._expiry.is_due(ctx.process):
                 with _begin(self._using) as cursor:
                     self._expiry.delete(ctx.process, cursor)
@@ -149,7 +150,7 @@ class Inbox:
                 if not entry.claim(cursor):
                     return entry.first_result
                 with _guard_transaction(self._using, handler), self._watch_other_databases(ctx):
-                    return entry.complete(handler(argument, ctx), cursor)
+                    return entry.complete(handler(*entry.arguments), cursor)
 
         wrapped: Callable[[A, C], R] = inbox.wrap(handler, call, ("event", "ctx"), self._find_limit)
         return wrapped

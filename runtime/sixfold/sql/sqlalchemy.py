@@ -133,13 +133,14 @@ class Inbox:
         """Gives a handler or a step a connection or session with an open transaction, as its third argument.
 
         The transaction commits if it returns. A repeat is skipped, and has the first call's events, timers and result.
+        A batch has one transaction, and the handler gets only its new events.
         A session's own `commit()` and `rollback()` end only a savepoint in it.
         Put it below `@function` or `@step`, whose `resources=` must list the opener. Raises FunctionDefinitionError.
         """
         expiry = self._expiry
 
         async def call_async(argument: Any, ctx: Any) -> Any:
-            entry = inbox.Entry(ctx, expiry.retention)
+            entry = inbox.Entry(argument, ctx, expiry.retention)
             pool = self._check_pool(await ctx.resource(self._opener), handler)
             engine = self._find_async_engine(pool)
             if expiry.is_due(ctx.process):
@@ -150,11 +151,11 @@ class Inbox:
                 if not await transaction(entry.claim):
                     return entry.first_result
                 async with _lend_async(pool, connection, handler) as owner:
-                    call: Any = handler(argument, ctx, owner)
+                    call: Any = handler(*entry.arguments, owner)
                     return await transaction(functools.partial(entry.complete, await call))
 
         def call_plain(argument: Any, ctx: Any) -> Any:
-            entry = inbox.Entry(ctx, expiry.retention)
+            entry = inbox.Entry(argument, ctx, expiry.retention)
             pool = self._check_pool(ctx.resource(self._opener), handler)
             engine = self._find_engine(pool)
             if expiry.is_due(ctx.process):
@@ -164,7 +165,7 @@ class Inbox:
                 if not entry.claim(_Cursor(connection)):
                     return entry.first_result
                 with _lend(pool, connection, handler) as owner:
-                    result = handler(argument, ctx, owner)
+                    result = handler(*entry.arguments, owner)
                     return entry.complete(result, _Cursor(connection))
 
         def find_limit(function: AnyFunction, resources: FunctionResources) -> CallLimit:

@@ -34,6 +34,7 @@ from sixfold.worker.processor import Processor
 from sixfold.worker.queues import DelayedQueues
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.record_processor import RecordProcessor
+from sixfold.worker.repeatable_processor import RepeatableProcessor
 from sixfold.worker.settings import WorkerSettings
 from sixfold.worker.thread_processor import ThreadProcessor, takes_runs
 
@@ -86,8 +87,11 @@ class Dispatcher:
         self._on_progress = on_progress
         self._on_change = on_change
         self._executor = executor.HandlerExecutor(function, threads_max=function.concurrency)
+        is_repeatable = function.has_repeatable_batches  # each partition then has a queue of its own
         self.queue_set = queues.QueueSet(
-            "partition" if function.ordering == "time" else function.ordering,  # they arrive sorted
+            "partition"
+            if function.ordering == "time" or is_repeatable
+            else function.ordering,  # time sorts them before
             function.concurrency,
             function.batch,
             on_batch_started=self._start_batch_window,
@@ -95,9 +99,9 @@ class Dispatcher:
             # A redriven record must not run beside a new event of its key.
             tables=bool(function.tables)
             or function.ordering == "time"
-            or (reads_retry_topic and function.orders_redrives),
+            or (reads_retry_topic and function.orders_redrives and not is_repeatable),
             # Rows, ids and exactly-once results are committed for each partition, so a sum must not span several.
-            pools_partitions=not function.has_keyed_state,
+            pools_partitions=not (function.has_keyed_state or is_repeatable),
         )
         self._slots = [executor.WorkerSlot(number) for number in range(function.concurrency)]
         self._slow_s = settings.slow_s
@@ -118,6 +122,8 @@ class Dispatcher:
         if triggers is not None:
             time_ordered = TimeOrderedThreadProcessor if takes_runs(function, process) else TimeOrderedProcessor
             create_processor = functools.partial(time_ordered, triggers=triggers)
+        elif is_repeatable:
+            create_processor = RepeatableProcessor
         elif isinstance(function, KeyByFunction):
             create_processor = KeyByProcessor
         elif extension is not None:

@@ -27,7 +27,16 @@ LIST_CHARS_MAX = 600
 
 
 def check_parts(function: AnyFunction, partition: TopicPartition, metadata: str) -> None:
-    """Raises DeclarationError if the metadata of an offset has a part that this version does not know."""
+    """Raises DeclarationError if the metadata of an offset has a part that this version does not know or cannot finish."""
+    if batch := offset_metadata.get_part(offset_metadata.BATCH_PREFIX, metadata):
+        is_read = partition.topic in function.resolve_sources([partition.topic])
+        if not (function.has_repeatable_batches and is_read and offset_metadata.decode_batch(metadata)):
+            raise errors.DeclarationError(
+                f"{function.name}: {partition.topic}:{partition.partition} has the unfinished repeatable batch "
+                f"{batch.rpartition('.')[2]}, which this version cannot repeat. Run the version that began it until it is "
+                "finished, and stop that one. Otherwise, delete what it has written under this id, and run "
+                f"{offset_metadata.format_batch_rewind(function.name, partition)}"
+            )
     if part := offset_metadata.find_unknown_part(metadata):
         name = function.name
         tables = " --tables keep" if function.tables else ""

@@ -174,7 +174,9 @@ class Takeover:
         copied_to = self._by_key_id and offset_metadata.COPIED_TO_PREFIX + self._by_key_id
         filter_hash = self._filter_hash and offset_metadata.FILTER_PREFIX + self._filter_hash
         filter_since = offset_metadata.encode_time(offset_metadata.FILTER_TIME_PREFIX, self._filter_since_us)
-        parts = (count, truncated, recreated, late, copied_to, filter_hash, filter_since, self._encode_keys(topic))
+        repeatable = f"{offset_metadata.REPEATABLE_PREFIX}1" if self._function.has_repeatable_batches else ""
+        keys = self._encode_keys(topic)
+        parts = (count, truncated, recreated, late, copied_to, filter_hash, filter_since, repeatable, keys)
         return ";".join(filter(None, parts))
 
     async def read_states(self, bases: Mapping[TopicPartition, int]) -> dict[int, StoredState]:

@@ -766,7 +766,12 @@ class CommitCoordinator:
             for log, progress in before.items()
         )
         current = {partition: entry.offset for partition, entry in committed.items()}
-        if rows or has_lost_rows or any(current.get(p) != self._committed.get(p) for p in unfenced):
+        has_other_batch = any(  # it changes while the offset stays
+            offset_metadata.decode_batch(entry.metadata) != offset_metadata.decode_batch(self._positions[p].text)
+            for p, entry in committed.items()
+            if p in self._positions
+        )
+        if rows or has_lost_rows or has_other_batch or any(current.get(p) != self._committed.get(p) for p in unfenced):
             self._mark_outdated(partitions)
             self._check_current(partitions)
         self._unchecked.difference_update(unfenced)
