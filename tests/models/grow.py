@@ -359,7 +359,7 @@ class Growth:
     async def _read_outputs(self) -> list[Output]:
         partitions = await reader.list_partitions(self._bus, self._output_class.__event__.topic)
         ends = await reader.end_offsets(self._bus, partitions)
-        records = [record async for record in recording.read_records(self._bus, dict.fromkeys(ends, 0), ends)]
+        records = [record async for record in reader.read_records(self._bus, dict.fromkeys(ends, 0), ends)]
         if self.options.delivery != "exactly-once":
             records = list({recording.get_event_id(record): record for record in records}.values())
         return [Output(**msgspec.json.decode(record.value or b"")) for record in records]

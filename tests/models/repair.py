@@ -28,7 +28,7 @@ from tests.support.waiting import CLOCK, DEADLINE_S, eventually
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import open_bus
+from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import recording
@@ -53,7 +53,7 @@ def _ignore_second_replay(instance: Any, function: Any, writes: Any, first: Any,
 async def _commit_and_send_copy(writes: writer.Writes, bus: Bus, offsets: Any) -> None:
     await _commit(writes, bus, offsets)
     partition = TopicPartition("outputs", 0)
-    async for record in recording.read_records(bus, {partition: 0}, {partition: 1}):
+    async for record in reader.read_records(bus, {partition: 0}, {partition: 1}):
         await bus.publish([NewRecord(record.topic, record.value, record.key, record.headers)])
         return
 

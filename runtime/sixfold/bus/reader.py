@@ -11,6 +11,7 @@ import contextlib
 import heapq
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import structlog
 
@@ -127,26 +128,48 @@ async def read_to_end(
             yield records
 
 
-async def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record]:
-    """Yields the records of `partition` from the offset `start` to `end`. As in `read_to_end`, later ones may follow."""
-    if start >= end:
+async def read_pages(
+    bus: Bus, starts: Mapping[TopicPartition, int], ends: Mapping[TopicPartition, int], **options: Any
+) -> AsyncGenerator[list[Record]]:
+    """Reads from `starts` to `ends` as `read_to_end` does, with its `options`. So later records may follow."""
+    if not starts:
         return
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, start)
-        async with contextlib.aclosing(read_to_end(consumer, {partition: end})) as pages:
+    async with bus.assign(list(starts)) as consumer:
+        for partition, start in starts.items():
+            await consumer.seek(partition, start)
+        async with contextlib.aclosing(read_to_end(consumer, ends, **options)) as pages:
             async for page in pages:
-                for record in page:
-                    yield record
+                if page:
+                    yield page
+
+
+async def read_records(
+    bus: Bus, starts: Mapping[TopicPartition, int], ends: Mapping[TopicPartition, int]
+) -> AsyncGenerator[Record]:
+    """Yields the records of `read_pages` one by one."""
+    async with contextlib.aclosing(read_pages(bus, starts, ends)) as pages:
+        async for page in pages:
+            for record in page:
+                yield record
+
+
+def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record]:
+    """Yields the records of `partition` from the offset `start` to `end`. As in `read_to_end`, later ones may follow."""
+    return read_records(bus, {partition: start} if start < end else {}, {partition: end})
+
+
+async def read_topic(bus: Bus, topic: str) -> AsyncGenerator[list[Record]]:
+    """Yields all records of `topic`, as `read_to_end` does. Raises UnknownTopicError."""
+    partitions = await list_partitions(bus, topic)
+    async with bus.assign(partitions, start=EARLIEST) as consumer:
+        async for page in read_to_end(consumer, await end_offsets(bus, partitions)):
+            yield page
 
 
 async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count: int) -> list[Record]:
     """Reads the `count` offsets before each of `ends`."""
-    if not ends:
-        return []
-    async with bus.assign(list(ends)) as consumer:
-        for partition, end in ends.items():
-            await consumer.seek(partition, max((await bus.offsets(partition)).start, end - count))
-        records = [record async for page in read_to_end(consumer, ends) for record in page]
+    starts = {partition: max((await bus.offsets(partition)).start, end - count) for partition, end in ends.items()}
+    records = [record async for record in read_records(bus, starts, ends)]
     return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
 
 

@@ -94,15 +94,13 @@ async def read_from(event_bus: bus.Bus, position: bus.Position, count: int) -> l
             f"there is no record at {position.topic}:{position.partition}:{position.offset}; the partition has {available}"
         )
     collected: list[bus.Record] = []
-    async with event_bus.assign([partition]) as consumer:
-        await consumer.seek(partition, position.offset)
-        end = (await event_bus.offsets(partition)).end
-        batches = reader.read_to_end(consumer, {partition: end}, records_max=min(count, 500))
-        async with contextlib.aclosing(batches):
-            async for records in batches:
-                collected += [record for record in records if record.offset >= position.offset]
-                if len(collected) >= count:
-                    break
+    ends = await reader.end_offsets(event_bus, [partition])
+    batches = reader.read_pages(event_bus, {partition: position.offset}, ends, records_max=min(count, 500))
+    async with contextlib.aclosing(batches):
+        async for records in batches:
+            collected += [record for record in records if record.offset >= position.offset]
+            if len(collected) >= count:
+                break
     return collected[:count]
 
 

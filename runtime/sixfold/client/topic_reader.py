@@ -52,17 +52,14 @@ async def read_values(
 
 
 async def _read_records(bus: Bus, topic: str) -> list[Record]:
-    partitions = await reader.list_partitions(bus, topic)
     records: list[Record] = []
     size_bytes = 0
-    async with bus.assign(partitions) as consumer:
-        ends = await reader.end_offsets(bus, partitions)
-        async with contextlib.aclosing(reader.read_to_end(consumer, ends)) as pages:
-            async for page in pages:
-                records += binding.verify_all(page)
-                size_bytes += sum(len(record.value or b"") for record in page)
-                if size_bytes > BYTES_MAX:
-                    raise errors.UsageError(
-                        f"expected at most {BYTES_MAX:,} bytes in {topic}, found more; read it with a function or `sixfold tail`"
-                    )
+    async with contextlib.aclosing(reader.read_topic(bus, topic)) as pages:
+        async for page in pages:
+            records += binding.verify_all(page)
+            size_bytes += sum(len(record.value or b"") for record in page)
+            if size_bytes > BYTES_MAX:
+                raise errors.UsageError(
+                    f"expected at most {BYTES_MAX:,} bytes in {topic}, found more; read it with a function or `sixfold tail`"
+                )
     return sorted(records, key=lambda record: (record.partition, record.offset))

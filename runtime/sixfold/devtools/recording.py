@@ -12,7 +12,7 @@ import heapq
 import itertools
 import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -263,7 +263,7 @@ async def capture(
     inputs = []
     size = 0
     end_offsets = await reader.end_offsets(bus, starts)
-    async with contextlib.aclosing(read_records(bus, starts, end_offsets)) as records:
+    async with contextlib.aclosing(reader.read_records(bus, starts, end_offsets)) as records:
         async for record in records:
             if record.offset >= end_offsets[TopicPartition(record.topic, record.partition)]:
                 continue
@@ -380,7 +380,7 @@ async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
     partitions = await list_partitions(bus, await output_topics.list_names(bus, function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
-    async for record in read_records(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in reader.read_records(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)
         cause = headers.get("ce_causationid") or b""
         if not is_output(record, function.name) or not (cause in causes or cause.startswith(window_causes)):
@@ -396,35 +396,11 @@ async def _read_dead_letters(
     positions = {(record.topic, record.partition, record.offset) for record in records}
     partitions = await list_partitions(bus, [function.dead_letter_topic]) if records else []
     starts = {tp: (await bus.offsets(tp)).start for tp in partitions}
-    async for record in read_records(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in reader.read_records(bus, starts, await reader.end_offsets(bus, partitions)):
         letter = dead_letters.parse_dead_letter(record)
         if letter.function == function.name and (letter.topic, letter.partition, letter.offset) in positions:
             error = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"
             yield DeadLetterLine(topic=letter.topic, partition=letter.partition, offset=letter.offset, error=error)
-
-
-async def read_records(
-    bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
-) -> AsyncGenerator[base.Record]:
-    """Yields the records from `starts` to `end_offsets`, and possibly later ones."""
-    async with contextlib.aclosing(read_pages(bus, starts, end_offsets)) as pages:
-        async for records in pages:
-            for record in records:
-                yield record
-
-
-async def read_pages(
-    bus: Bus, starts: Mapping[TopicPartition, int], end_offsets: Mapping[TopicPartition, int]
-) -> AsyncGenerator[list[base.Record]]:
-    """Does the same as `read_records`, in lists that have one partition each."""
-    if not starts:
-        return
-    async with bus.assign(list(starts)) as consumer:
-        for partition, offset in starts.items():
-            await consumer.seek(partition, offset)
-        async for records in reader.read_to_end(consumer, end_offsets):
-            if records:
-                yield records
 
 
 async def _build_range(

@@ -10,7 +10,6 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import REPORTS
@@ -37,11 +36,7 @@ async def run(process: Process) -> None:
 async def delete_expired(process: Process) -> None:
     """Several processes may call this at the same time. Raises BusError."""
     bus = process.require_bus()
-    partitions = await reader.list_partitions(bus, REPORTS.name)
-    newest = {}
-    async with bus.assign(partitions, start=EARLIEST) as consumer:
-        async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
-            newest.update({record.key: record for record in records})
+    newest = {record.key: record async for page in reader.read_topic(bus, REPORTS.name) for record in page}
     reports = []
     for record in newest.values():
         with contextlib.suppress(DecodeError):

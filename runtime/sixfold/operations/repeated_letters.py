@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -53,11 +52,7 @@ async def _select_existing(
     start = max(readable.start, min(originals).offset)
     end = min(readable.end, max(originals).offset + 1)
     numbers = set[int]()
-    if start >= end:
-        return numbers
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, start)
-        async for records in reader.read_to_end(consumer, {partition: end}):
-            for record in itertools.filterfalse(finished.has, records):
-                numbers.update(originals.get(_Original(record.offset, record.timestamp_ms), ()))
+    async for record in reader.read_range(bus, partition, start, end):
+        if not finished.has(record):
+            numbers.update(originals.get(_Original(record.offset, record.timestamp_ms), ()))
     return numbers

@@ -669,12 +669,8 @@ class Harness:
                 f"topic {topic!r} does not exist: no function of this harness declares it; add its event type "
                 "to emits= of a function or to Harness(events=[…])"
             )
-        partitions = [TopicPartition(topic, n) for n in range(topics[topic].partitions)]
-        by_partition: dict[int, list[Record]] = {tp.partition: [] for tp in partitions}
-        async with self.bus.assign(partitions) as consumer:
-            async for records in reader.read_to_end(consumer, await reader.end_offsets(self.bus, partitions)):
-                by_partition[records[0].partition] += records
-        return [record for records in by_partition.values() for record in records]
+        records = [record async for page in reader.read_topic(self.bus, topic) for record in page]
+        return sorted(records, key=lambda record: record.partition)
 
     def worker(self, function: AnyFunction) -> Worker:
         """The worker that currently runs `function`."""

@@ -12,6 +12,7 @@ import msgspec
 from sixfold import errors
 from sixfold.bus import binding
 from sixfold.bus.base import Record, TopicPartition
+from sixfold.bus.reader import read_pages, read_records
 from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import recording
 from sixfold.devtools.repair.saved_replay import Progress
@@ -160,9 +161,7 @@ class Inputs:
         """Stores the records instead, unless they are sorted."""
         partition, start, old, new = part
         time_us = count = 0
-        async with contextlib.aclosing(
-            recording.read_pages(self._bus, {partition: start}, {partition: new.end})
-        ) as pages:
+        async with contextlib.aclosing(read_pages(self._bus, {partition: start}, {partition: new.end})) as pages:
             async for fetched in pages:
                 count += sum([record.offset < new.end for record in fetched])
                 records = fetched if self._function.raw_topics else binding.verify_all(fetched)
@@ -231,9 +230,7 @@ class Inputs:
         if not await self._bus.count_partitions([partition.topic]):
             return
         start, end = (await self._bus.written_offsets([partition]))[partition]
-        async for record in recording.read_records(
-            self._bus, {partition: max(start, self._letters_end)}, {partition: end}
-        ):
+        async for record in read_records(self._bus, {partition: max(start, self._letters_end)}, {partition: end}):
             letter = dead_letters.parse_dead_letter(record)
             if letter.function == self._function.name and record.timestamp_ms >= self._letters_since_ms:
                 row = letter.offset, letter.topic, letter.partition, letter.redrives, record.timestamp_ms

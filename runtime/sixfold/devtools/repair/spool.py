@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import apsw
 import msgspec
 
-from sixfold.bus import binding
+from sixfold.bus import binding, reader
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
@@ -73,7 +73,7 @@ class Spool:
         ends = {partition: offsets.end for partition, offsets in ranges.items()}
         source = f"/functions/{self._function.name}".encode()
         with Wait("reading the outputs since the export"):
-            async for records in recording.read_pages(bus, starts, ends):
+            async for records in reader.read_pages(bus, starts, ends):
                 end = ends[TopicPartition(records[0].topic, records[0].partition)]
                 verified = binding.verify_all(records)
                 sent = [
