@@ -16,6 +16,7 @@ _EXAMPLE = "2026-11-25T12:00:03Z"
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _DURATION = re.compile(r"([0-9]{1,9})([smhd])")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+_PRINTED_UNITS_S = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 _UNIX_MS = re.compile(r"0|[0-9]{13}")
 """A number of another length is more likely a date, such as 20261229, or in seconds."""
 FIRST_MS = -62_135_596_800_000
@@ -50,13 +51,11 @@ def format_optional_time(time_ms: int) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """Formats a duration with a suitable unit: `1.2 ms`, `3.4 s`, `5 min`, `2 h`, `3 d`. Empty for None."""
+    """Formats a duration with a suitable unit: `1.2 ms`, `3.4 s`, `5 min`, `1.5 h`, `3 d`. Empty for None."""
     if seconds is None:
         return ""
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{seconds * 1000:.1f} ms"
+    unit, size_s = next((entry for entry in _PRINTED_UNITS_S if seconds >= entry[1]), ("ms", 0.001))
+    return f"{max(seconds, 0) / size_s:,.1f}".removesuffix(".0") + f" {unit}"
 
 
 def parse_time(text: str) -> int:

@@ -320,14 +320,14 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
             rows.append((styled("[bold]{}[/bold]", day), "", "", "", ""))
             previous_day = day
         duration_ms = (clocks.now_ms(clock) if span.end_ms is None else span.end_ms) - span.start_ms
-        duration = timeline.format_duration(duration_ms) if duration_ms or span.attempts else ""
+        duration = times.format_duration(duration_ms / 1000) if duration_ms or span.attempts else ""
         name = f"{span.kind} {timeline.format_name(span)}"
         detail = _shorten(span.error) or _format_value(span.data)
         rows.append((styled("{}", time), name, _style_status(span.status), duration, detail))
         failed = [attempt for attempt in span.attempts if attempt.error]
         for attempt in failed[-_ATTEMPTS_MAX:] if len(span.attempts) > 1 or span.end_ms is None else ():
             time = output.format_timestamp(attempt.start_ms).removeprefix(f"{day}T")
-            duration = timeline.format_duration(attempt.end_ms - attempt.start_ms)
+            duration = times.format_duration((attempt.end_ms - attempt.start_ms) / 1000)
             name = f"  attempt {attempt.number}"
             rows.append((styled("{}", time), name, _style_status("failed"), duration, _shorten(attempt.error)))
     columns = ("Time", "What", "Status", "Duration", "Value or error")

@@ -6,8 +6,8 @@ import bisect
 import itertools
 from collections.abc import Iterable
 
+from sixfold import times
 from sixfold.dashboard.blocks import Bar, Time
-from sixfold.workflows.timeline import format_duration
 
 BREAK_MS_MIN = 2_000
 BREAK_FACTOR = 10
@@ -42,7 +42,7 @@ class TimeAxis:
             start = self._percentages[-1]
             if gap_ms >= break_ms:
                 end = start + breaks_percent / break_count
-                self.breaks.append(Bar(round(start, 2), round(end, 2), "", format_duration(gap_ms)))
+                self.breaks.append(Bar(round(start, 2), round(end, 2), "", times.format_duration(gap_ms / 1000)))
                 self._parts.append([end_ms, end_ms])
             else:
                 end = start + (100 - breaks_percent) * gap_ms / self._linear_ms
@@ -66,7 +66,7 @@ class TimeAxis:
         for start_ms, end_ms in self._parts:
             ticks.append((self.locate(start_ms), Time(start_ms)))
             for offset_ms in range(interval_ms, end_ms - start_ms, interval_ms):
-                ticks.append((self.locate(start_ms + offset_ms), f"+{format_duration(offset_ms)}"))
+                ticks.append((self.locate(start_ms + offset_ms), f"+{times.format_duration(offset_ms / 1000)}"))
         return ticks
 
 

@@ -101,7 +101,7 @@ async def _show_runs(view: View, workflow: client.WorkflowClient) -> Page:
             _link_to_run(name, info.id),
             _to_status(info.status),
             Time(info.started_ms),
-            timeline.format_duration(info.ended_ms - info.started_ms) if info.has_ended else "",
+            times.format_duration((info.ended_ms - info.started_ms) / 1000) if info.has_ended else "",
             blocks.shorten(timeline.format_summary(info)),
         )
         for info in runs[:RUNS_MAX]
@@ -261,7 +261,7 @@ def _build_track(index: int, span: Span, axis: TimeAxis, now_ms: int) -> Track:
         "Error": None if span.attempts else span.error,
     }
     for attempt in span.attempts[-ATTEMPTS_MAX:]:
-        duration = timeline.format_duration(attempt.end_ms - attempt.start_ms)
+        duration = times.format_duration((attempt.end_ms - attempt.start_ms) / 1000)
         error_chars_max = records.VALUE_CHARS_MAX if attempt is span.attempts[-1] else 300
         facts[f"Attempt {attempt.number}"] = f"{duration}  {blocks.shorten(attempt.error, error_chars_max)}"
     duration_ms = (now_ms if span.end_ms is None else span.end_ms) - span.start_ms
@@ -270,7 +270,7 @@ def _build_track(index: int, span: Span, axis: TimeAxis, now_ms: int) -> Track:
         span.kind,
         name,
         _to_status(span.status),
-        timeline.format_duration(duration_ms) if duration_ms or span.attempts else "",
+        times.format_duration(duration_ms / 1000) if duration_ms or span.attempts else "",
         bars,
         facts,
     )

@@ -13,7 +13,6 @@ from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.store import RunInfo, StoredRun
 
 SpanKind = Literal["start", "step", "child", "timer", "signal", "emit", "cancel", "terminate", "wait", "end"]
-_UNITS = (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000))
 _ENDINGS = {"result": "completed", "error": "failed", "cancelled": "cancelled", "timer": "fired"}
 _WAITS_MAX = 5
 
@@ -148,7 +147,7 @@ def decode_value(data: bytes) -> Any:
 def format_name(span: Span) -> str:
     """Returns the name of a span for people. That of a timer is its length."""
     if span.kind == "timer":
-        return format_duration(span.due_ms - span.start_ms)
+        return times.format_duration((span.due_ms - span.start_ms) / 1000)
     return f"{span.name}/{span.run_id}" if span.kind == "child" else span.name
 
 
@@ -180,11 +179,3 @@ def format_summary(info: RunInfo) -> str:
         return info.failure.message
     counts = ", ".join(f"{name} ({count:,})" for name, count in info.unreceived_signals.items())
     return "; ".join(filter(None, (str(info.failure or ""), counts and f"signals that it has not received: {counts}")))
-
-
-def format_duration(duration_ms: int) -> str:
-    """Formats a duration with one unit, such as "12 ms" or "1.5 h"."""
-    for unit, unit_ms in _UNITS:
-        if duration_ms >= unit_ms:
-            return f"{duration_ms / unit_ms:,.1f}".removesuffix(".0") + f" {unit}"
-    return f"{max(duration_ms, 0)} ms"

@@ -67,7 +67,7 @@ def test_the_table_starts_with_unhealthy_functions_and_fits_its_terminal(
     monkeypatch.setattr(output, "console", Console(width=width, file=io.StringIO()))
     statuses = [
         FunctionStatus(name="receipt", status="ok", dead_letters=7, processes=("functions",)),
-        FunctionStatus(name="pipeline.deployed", status="ok", lag=5, retrying=1, age_s=300.0, p50_s=0.5, p99_s=3.0),
+        FunctionStatus(name="pipeline.deployed", status="ok", lag=5, retrying=1, age_s=300.0, p50_s=0.5004, p99_s=3.2),
         FunctionStatus(name="ship", status="halted", lag=1),
     ]
     with output.console.capture() as capture:
