@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import shutil
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import httpx
+import prometheus_client
 import pytest
 from bench.serverless import packages
 from tests.cloud.clients.cases import Account
@@ -478,3 +480,22 @@ def test_a_function_of_plain_records_is_released_and_creates_its_topics(sixfold:
         assert plain.read_results(total)[-1] == {"total": total, "label": label}
     plain.file.write_text(PLAIN_APP.replace('added["key"]', 'added["key"].upper()'))
     assert "stored by another key" in json.dumps(plain.release("--no-canary", code=1))
+
+
+def test_the_counter_of_a_handler_continues_through_a_release(sixfold: Sixfold, tmp_path: Path) -> None:
+    meter = Project(sixfold, tmp_path / "meter")
+    library = Path(prometheus_client.__file__).parent  # as part of the source, so that the build needs no index
+    shutil.copytree(library, meter.file.with_name(library.name), ignore=shutil.ignore_patterns("__pycache__"))
+    headers = {"authorization": f"Bearer {credentials.read_token(credentials.bootstrap(sixfold.data_dir))}"}
+    url = f"{system_file.read_gateway_url(sixfold.data_dir)}/metrics"
+
+    def wait_for_total(total: float) -> None:
+        line = f"\nmetered_total {total}\n"
+        eventually_sync(lambda: line in httpx.get(url, headers=headers, trust_env=False, timeout=None).text, line)
+
+    for number, label in enumerate(("one", "two"), start=1):
+        counter = "import prometheus_client\nMETERED = prometheus_client.Counter('metered', 'Events.')\n"
+        meter.file.write_text(counter + systems.format_app("meter", label, "METERED.inc()"))
+        meter.release("--no-canary")
+        meter.add("ada", "bob")
+        wait_for_total(2.0 * number)

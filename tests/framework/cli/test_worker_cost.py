@@ -44,7 +44,12 @@ async def handle(order: Order, ctx: Context) -> None:
 def test_one_function_has_no_fork_server_and_imports_no_services(
     sixfold: Sixfold, kafka_bootstrap: str, names: naming.Names
 ) -> None:
-    unused = {"httpx", "cryptography", *(capability.handlers for capability in load_catalog().capabilities)}
+    unused = {
+        "httpx",
+        "prometheus_client",
+        "cryptography",
+        *(capability.handlers for capability in load_catalog().capabilities),
+    }
     sixfold.app.write_text(APP.format(name=names("asked")))
     sixfold.may_fork = False
     process = sixfold.start("--bus", f"kafka://{kafka_bootstrap}", "run", str(sixfold.app))

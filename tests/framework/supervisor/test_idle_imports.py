@@ -11,6 +11,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 FIRST_USE = (
     *("asyncssh", "boto3", "botocore", "dulwich.pack", "dulwich.repo", "httpx", "joserfc", "obstore", "regex"),
     *("aiokafka", "lmdb"),  # on the embedded log
+    "prometheus_client",
 )
 """Each takes 1 to 6 MB. Import it in the function that needs it, or in a module that is imported there."""
 PROGRAM = """
