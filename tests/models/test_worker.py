@@ -13,7 +13,7 @@ HOT_KEY_CASES = {
     "ids-expire-while-waiting": [166, 367],
     "key-rate-restarts": [13],
     "key-never-paused": [2],
-    "key-calls-uncounted": [2],
+    "key-calls-uncounted": [9, 42],
     "original-key-ignored": [2],
     "overtaking-not-stored": [53],
     "batch-forgotten": [3, 15, 17, 27],
