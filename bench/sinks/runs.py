@@ -72,30 +72,35 @@ class Run:
         """Publishes events `until` a count, kills all processes while both sinks handle them, and starts them again.
 
         With `after_write`, both have written a batch whose offset is not committed. Otherwise the moment is random.
+        Some events arrive during the restart, so that an ordinary batch would return with other members.
         """
-        self._wait(lambda: self._worker.count_assignments() >= len(self._sinks), "an assignment")
+        self._catch_up()
         hold_path = self.directory / work.HOLD_FILE
         before = self.count_writes(only_held=after_write)
         if after_write:
             hold_path.touch()
-        self.publish_until(until)
+        self.publish_until(until - (until - self._published) // 4)
         self._wait(
             lambda: all(count > before[sink] for sink, count in self.count_writes(only_held=after_write).items()),
             "a write of each sink",
         )
         if not after_write:
-            time.sleep(rng.uniform(0, 0.1))
+            time.sleep(rng.uniform(0, 0.05))
         self._worker.kill()
         hold_path.unlink(missing_ok=True)
         self._worker = self._start_worker(self._worker.directory)
+        self.publish_until(until)
+
+    def _catch_up(self) -> None:
+        self._wait(lambda: self._worker.count_assignments() >= len(self._sinks), "an assignment")
+        self.finish(self._published)
 
     def rebalance_twice(self, until: int) -> None:
         """Lets a second worker join and leave, while events are published `until` a count."""
-        self._wait(lambda: self._worker.count_assignments() >= len(self._sinks), "an assignment")
+        self._catch_up()
         second = self._start_worker()
         self._trickle((self._published + until) // 2, lambda: second.count_assignments() >= len(self._sinks))
         assignments = self._worker.count_assignments()
-        self.publish_until((self._published + until) // 2)
         second.request_stop()
         self._trickle(
             until, lambda: not second.is_running and self._worker.count_assignments() >= assignments + len(self._sinks)

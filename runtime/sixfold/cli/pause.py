@@ -142,7 +142,7 @@ async def rewind_function(
 
     Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
-    table_choice = None if tables is None else tables.value
+    table_choice: rewind.TableChoice | None = None if tables is None else tables.value
     request = rewind.Request(_parse_target(to), topic, partition, table_choice, force, new_batch_ids)
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)

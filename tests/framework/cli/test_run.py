@@ -174,7 +174,7 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     assert "dlq list" in sixfold.run_failing(*app, "dlq", "show", "accept", "7", code=2)
     assert "no unhandled dead letter 7" in sixfold.run_failing(*app, "dlq", "redrive", "accept", "7", code=2)
     redriven = sixfold.json("dlq", "redrive", "accept", "--all")
-    assert redriven == {"function": "accept", "redriven": [0], "looping": [], "gone": []}
+    assert redriven == {"function": "accept", "redriven": [0], "looping": [], "gone": [], "incomplete": []}
     assert sixfold.json(*app, "dlq", "list") == []
     assert "it was redriven or discarded since" in sixfold.run_ok(*app, "dlq", "show", "accept", "0")
     assert "nothing to run" in sixfold.run_failing("run", code=2)
@@ -207,7 +207,7 @@ def test_dead_letters_of_an_event_source_mapping_can_be_redriven(sixfold: Sixfol
     [row] = sixfold.json("dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("u-1", "orders", 7)
     redriven = sixfold.json("dlq", "redrive", "u-1", "--all")
-    assert redriven == {"function": "u-1", "redriven": [0], "looping": [], "gone": []}
+    assert redriven == {"function": "u-1", "redriven": [0], "looping": [], "gone": [], "incomplete": []}
     assert json.loads(sixfold.run_ok("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
 
 
@@ -383,6 +383,11 @@ def index(images: list[Image], ctx):
     if any([breaks("index", image, ctx) for image in images]):
         os.kill(os.getpid(), signal.SIGKILL)
 
+@function(on=Image, retry=TWICE, batch=Batch(size=3, window_s=0.2, repeatable=True))
+def archive(images: list[Image], ctx):
+    if any([breaks(ctx.batch_id, image, ctx) for image in images]):
+        os.kill(os.getpid(), signal.SIGKILL)
+
 @function(on=Image, retry=TWICE, timeout_s=1)
 async def fetch(image: Image, ctx):
     if breaks("fetch", image, ctx):
@@ -457,6 +462,18 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     assert {name for name, _ in calls} == set(IMAGES)
     assert read_calls(sixfold, "count") == [(name, 1) for name in IMAGES], "another function notices nothing"
     assert re.search(r"topic=image|image:0:2", output)
+
+
+@pytest.mark.slow
+@pytest.mark.integrity
+async def test_a_repeatable_batch_that_kills_its_process_stays_whole(sixfold: Sixfold, images: bus.Bus) -> None:
+    process = sixfold.start("run", f"{sixfold.app}:archive")
+    letters = await eventually(lambda: read_dead_letters(images, "archive"), "the batch has failed", 30)
+    await asyncio.to_thread(terminate, process)
+    assert [(letter.offset, letter.attempts) for letter in letters] == [(0, 2), (1, 2), (2, 2)]
+    assert {letter.error_type for letter in letters} == {"sixfold.worker.retry.ProcessDiedError"}
+    (batch_id,) = {letter.batch.rpartition(".")[2] for letter in letters}
+    assert read_calls(sixfold, batch_id) == [(name, attempt) for attempt in (1, 2) for name in IMAGES[:3]]
 
 
 @pytest.mark.slow
