@@ -37,7 +37,6 @@ from tests.support import npm
 from bench.__main__ import ROOT
 from bench.soak import app
 from bench.soak.cluster import ADMIN, APPLICATION, Cluster
-from bench.workflows.load import list_descendants
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
@@ -54,6 +53,8 @@ VERSIONS = ("1,1", "2,1", "2,2", "1,2")
 EVENTS_PER_S = 6
 CUSTOMERS = 40
 OVERLAP_S = 20.0
+STARTED = b"action=waiting"
+"""Until `sixfold run` has logged this, an outage of the brokers ends it."""
 """How long two versions run side by side."""
 KILL_S = 8.0
 OPERATION_PAUSE_S = 30.0
@@ -76,8 +77,9 @@ class Application:
 
     async def deploy(self, versions: str) -> None:
         """Start the functions in these versions, then stop those that ran until now."""
-        log = (self._directory / "application.log").open("ab")
-        with log:
+        path = self._directory / "application.log"
+        with path.open("ab") as log:
+            start_count = path.read_bytes().count(STARTED)
             command = ["--data-dir", str(self._directory / "data"), "--bus", self._url, "run", APP]
             variables = {"SOAK_VERSIONS": versions, "SOAK_CALLS": str(self._directory / "calls")}
             started = await asyncio.create_subprocess_exec(
@@ -85,16 +87,13 @@ class Application:
                 env={**os.environ, **APPLICATION.environment, **variables},
             )  # fmt: skip
         await asyncio.sleep(OVERLAP_S)
-        while started.returncode is None and not self._has_workers(started):  # noqa: ASYNC110 (nothing signals it)
+        while started.returncode is None and path.read_bytes().count(STARTED) == start_count:  # noqa: ASYNC110 (nothing signals it)
             await asyncio.sleep(1)
         if started.returncode is not None and self._running is not None:
             print("that version did not start, as without a broker; the last one continues", flush=True)
             return
         await self.stop()
         self._running = started
-
-    def _has_workers(self, process: asyncio.subprocess.Process) -> bool:
-        return not set(list_descendants(process.pid)).isdisjoint(function_processes(self._directory))
 
     async def stop(self) -> None:
         """Ask it to end; nobody waits for that."""
