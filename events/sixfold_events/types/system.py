@@ -12,6 +12,8 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     is_near_deletion: bool = False
     """Whether the key's first unfinished record has used half of its topic's retention."""
+    holds_all_keys: bool = False
+    """Whether it is a whole partition, in which more keys are behind than can be parked."""
     is_parked: bool = False
     age_s: int
     name: str

@@ -16,9 +16,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import itertools
+import operator
 import re
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -55,7 +56,9 @@ KEY_CODE_PREFIX = "key-code:"
 PARTITIONS_PREFIX = "partitions:"
 """Part with the topic's number of partitions when a function with `start="latest"` first read it."""
 PARKED_PREFIX = "parked:"
-"""Part with the exceptions from ``gaps:``: the hash, the distance and the length of each `ParkedSpan`."""
+"""Part with the exceptions from ``gaps:``: the hash, the distance and the length of each `ParkedSpan`.
+
+Several spans of a key are followed by one that covers them all, because a worker of 0.1.0 reads only a key's last one."""
 KEY_ORDER_PREFIX = "key-order:"
 """Part that is 1 if no record in ``gaps:`` has overtaken another one of its key. Only then can a span describe a key."""
 BATCH_PREFIX = "batch:"
@@ -163,9 +166,8 @@ def encode(position: int, finished: Iterable[Range], parked: Iterable[ParkedSpan
     the lengths of unfinished and finished ranges in turn. The text is empty if there are no ranges.
     """
     spans = bytearray()
-    for key_hash, first, end in parked:
-        if max(first, position) < end:
-            spans += b"".join(map(_encode_leb128, (key_hash, max(first - position, 0), end - max(first, position))))
+    for key_hash, first, end in _add_covering_spans(span for span in parked if max(span.first, position) < span.end):
+        spans += b"".join(map(_encode_leb128, (key_hash, max(first - position, 0), end - max(first, position))))
     data = bytearray()
     last = position
     for start, end in finished:
@@ -175,6 +177,14 @@ def encode(position: int, finished: Iterable[Range], parked: Iterable[ParkedSpan
         data += pair
         last = end
     return ";".join(filter(None, (_encode_part(PREFIX, data), _encode_part(PARKED_PREFIX, spans))))
+
+
+def _add_covering_spans(parked: Iterable[ParkedSpan]) -> Iterator[ParkedSpan]:
+    for _, group in itertools.groupby(parked, operator.attrgetter("key_hash")):
+        spans = list(group)
+        yield from spans
+        if len(spans) > 1:
+            yield spans[0]._replace(end=spans[-1].end)
 
 
 def is_full(text: str) -> bool:
@@ -289,10 +299,12 @@ def decode(position: int, text: str) -> Finished:
     numbers = _decode_part(PARKED_PREFIX, text, group=3)
     if not numbers and get_part(PARKED_PREFIX, text):
         raise errors.DeclarationError(f"the list of parked keys in the metadata of the offset {position} is damaged")
-    parked = [
-        ParkedSpan(key_hash, position + skipped, position + skipped + length)
-        for key_hash, skipped, length in zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True)
-    ]
+    parked: list[ParkedSpan] = []
+    for key_hash, skipped, length in itertools.batched(numbers, 3, strict=True):
+        span = ParkedSpan(key_hash, position + skipped, position + skipped + length)
+        is_covering = bool(parked) and parked[-1].key_hash == key_hash and span.first < parked[-1].end
+        if not is_covering:
+            parked.append(span)
     return Finished(position, _decode_ranges(position, text), parked)
 
 

@@ -18,8 +18,6 @@ from sixfold_events.types.system import Blocker
 WAIT_S = 10.0
 KEY_BYTES_MAX = 80
 LOG_INTERVAL_S = 600.0
-_BEFORE_ALL_KEYS_S = 2**31 - 1
-"""The age of a crowded partition. Reports have only the oldest blockers, and its own keys would fill them."""
 
 
 class BlockerMonitor:
@@ -60,7 +58,7 @@ class BlockerMonitor:
             f"all keys of {name} wait, because more of them are behind than it can park ({keys_max}); raise the limits in "
             "per_key=, or spread the keys over more partitions: docs/guides/rate-limits.md#too-many-keys-are-behind"
         )
-        crowded = Blocker(is_parked=True, age_s=_BEFORE_ALL_KEYS_S, name=name, description=text)
+        crowded = Blocker(holds_all_keys=True, age_s=self._counters.parked_age_s, name=name, description=text)
         self._counters.blockers = sorted([crowded, *self._counters.blockers], reverse=True)[:BLOCKERS_MAX]
 
     def log(self) -> None:

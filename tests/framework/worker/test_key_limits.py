@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from sixfold import Batch, Breaker, Context, PerKey, PermanentError, Retry, TemporaryError, function
-from sixfold.bus import TopicPartition, TopicSpec
+from sixfold.bus import TopicPartition, TopicSpec, offset_metadata
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness, simulation
@@ -165,8 +165,20 @@ def test_a_partition_with_more_keys_than_it_can_park_is_reported(tenants: int, i
             description = worker.counters.blockers[0].description
             assert ("deliver.by-key:0 wait, because more of them are behind than it can" in description) is is_crowded
             assert ("more partitions" in description) is is_crowded
+            assert worker.counters.blockers[0].age_s <= 5
 
     simulation.run(scenario())
+
+
+def test_a_worker_that_reads_only_the_last_span_of_a_key_skips_no_event() -> None:
+    spans = [offset_metadata.ParkedSpan(*span) for span in [(7, 10, 12), (7, 20, 25), (8, 11, 30)]]
+    text = offset_metadata.encode(10, [(10, 40)], spans)
+    numbers = offset_metadata._decode_part(offset_metadata.PARKED_PREFIX, text, group=3)
+    last_spans = {
+        key_hash: (10 + skipped, length) for key_hash, skipped, length in itertools.batched(numbers, 3, strict=True)
+    }
+    assert last_spans == {7: (10, 15), 8: (11, 19)}
+    assert offset_metadata.decode(10, text).parked == spans
 
 
 @pytest.mark.parametrize(("later_key", "calls"), [("order-1", 2), ("order-2", 3)])
