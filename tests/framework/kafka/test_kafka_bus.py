@@ -372,3 +372,14 @@ async def test_the_settings_of_a_topic_are_read_although_the_broker_learns_of_it
             assert await bus._admin.describe_configs([topic], ["cleanup.policy"]) == {
                 topic: {"cleanup.policy": "delete"}
             }
+
+
+async def test_a_transaction_does_not_replace_the_batch_of_another_member(kafka: Bus, names: naming.Names) -> None:
+    """Its offset is the one that this member knows."""
+    source = TopicPartition(await create_topic(kafka, names("source")), 0)
+    group = names("g")
+    await kafka.reset_offsets(group, {source: 0})
+    async with kafka.assign([source], group=group) as late, kafka.assign([source], group=group) as early:
+        await early.commit(offsets={source: 0}, metadata={source: f"batch:5.{'0' * 16}.a"}, atomic=True)
+        with pytest.raises(FencedError, match="another member"):
+            await late.commit(offsets={source: 0}, metadata={source: f"batch:9.{'0' * 16}.b"}, atomic=True)
