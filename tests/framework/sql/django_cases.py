@@ -12,9 +12,9 @@ from structlog.testing import capture_logs
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold import Event, Retry, Run, errors, function, step, workflow
+from sixfold import Batch, Event, Retry, Run, errors, function, step, workflow
 from sixfold.sql.django import Inbox, Outbox
-from sixfold.testing import SyncHarness
+from sixfold.testing import Faults, SyncHarness
 
 pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 bonuses = apps.get_model("ledger.Bonus").objects
@@ -138,3 +138,14 @@ def test_a_router_takes_no_write_out_of_the_transaction_silently(settings: Any) 
 def check_stop(declared: Any, message: str) -> None:
     with pytest.raises(errors.DeclarationError, match=message), SyncHarness(declared) as harness:
         deliver(harness, 1)
+
+
+def test_a_batch_writes_each_event_once() -> None:
+    @function(name="pay", batch=Batch(size=4))
+    @Inbox().transactional
+    def pay(events: list[Earned], ctx: Any) -> None:
+        bonuses.bulk_create(bonuses.model(account=event.account, cents=1) for event in events)
+
+    with SyncHarness(pay, faults=Faults(seed=1, duplicate=0.3, crash_before_commit=0.4)) as harness:
+        deliver(harness, 15)
+    assert sorted(int(bonus.account) for bonus in bonuses.all()) == list(range(15))
