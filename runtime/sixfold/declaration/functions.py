@@ -1158,6 +1158,11 @@ _RULES = (
         "a repeatable batch is never split; remove bisect=True, and report a bad event with ctx.fail",
     ),
     _Rule(
+        lambda f: f.batch is not None and f.batch.repeatable and f.batch.bytes_max > 32_000_000,
+        "bytes_max is {f.batch.bytes_max:,}, expected at most 32,000,000, because the dead letters of a repeatable batch "
+        "must fit into one commit",
+    ),
+    _Rule(
         lambda f: f.has_repeatable_batches and (f.uses_retry_topic or f.retry.age_max_s is not None),
         'a repeatable batch is retried whole, but Retry(mode="topic") and age_max_s apply to single records; remove them',
     ),

@@ -37,6 +37,8 @@ from sixfold_events import Event
 
 POLL_S = 0.02
 """Interval between checks whether the rest of a batch is fetched, or whether a blocked commit has stored it."""
+STACKS_MAX = 100
+"""Only this many dead letters of a batch have the stack of their error, because all must fit into one commit."""
 
 Members = tuple[Sequence[QueuedRecord], Sequence[Event]]
 """The records of a batch and their events. Both are empty if there is nothing to call the handler with."""
@@ -279,9 +281,8 @@ class RepeatableProcessor(BatchProcessor):
                 add_letter(item)
         with self._finish_together(partition):
             for index, (item, results) in enumerate(letters.items()):
-                letter, *replies = results.outputs
-                letter = dead_letters.with_batch(cast("NewRecord", letter), batch._replace(end=len(items) - index))
-                self._add_unhandled(item, msgspec.structs.replace(results, outputs=[letter, *replies]))
+                header = batch._replace(end=len(items) - index).encode()
+                self._add_unhandled(item, _with_detail(results, "batch", header))
 
     @contextlib.contextmanager
     def _collect_letters(self) -> Iterator[dict[QueuedRecord, Results]]:
@@ -296,7 +297,8 @@ class RepeatableProcessor(BatchProcessor):
         if self._letters is None:
             super()._add_unhandled(item, results)
         else:
-            self._letters[item] = results
+            has_stack = len(self._letters) < STACKS_MAX
+            self._letters[item] = results if has_stack else _with_detail(results, "error-stack", "")
 
     @contextlib.contextmanager
     def _finish_together(self, partition: Partition) -> Iterator[None]:
@@ -306,3 +308,10 @@ class RepeatableProcessor(BatchProcessor):
             yield
             self._run.complete()
             partition.batch = None
+
+
+def _with_detail(results: Results, name: str, text: str) -> Results:
+    """Changes the dead letter in `results`."""
+    letter, *replies = results.outputs
+    letter = dead_letters.with_detail(cast("NewRecord", letter), name, text)
+    return msgspec.structs.replace(results, outputs=[letter, *replies])

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from tests.framework.sample_events import ONE, Bill, Order, create_record, orders
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver
 
 from sixfold import Batch, BatchContext, PermanentError, Retry, SyncBatchContext, TemporaryError, errors, function
@@ -201,6 +202,20 @@ async def test_a_batch_is_not_redriven_in_part() -> None:
     assert sink.calls == [(list(sink.files)[1], [3, 4, 5])]
 
 
+@pytest.mark.slow
+@pytest.mark.long
+async def test_the_dead_letters_of_the_largest_batch_fit_into_one_commit() -> None:
+    sink = Sink()
+    archive = dataclasses.replace(sink.declare(), batch=Batch(size=10_000, window_s=300, repeatable=True))
+    async with Harness(archive, topics=ONE) as harness:
+        sink.error = PermanentError("x" * 9_000)
+        await harness.publish(*orders(10_000))
+        await harness.until_idle(HANG_TIMEOUT_S)
+        letters = await harness.dead_letters(archive)
+    assert len(sink.calls) == 1
+    assert [bool(letter.error_stack) for letter in letters] == [True] * 100 + [False] * 9_900
+
+
 async def test_a_canary_that_stops_at_a_reported_record_leaves_the_whole_batch() -> None:
     sink = Sink()
     sink.invalid = {1}
@@ -264,6 +279,7 @@ async def test_batch_id_without_the_option_stops_the_function(batch: Batch | Non
         ({"batch": Batch(repeatable=True, bisect=True)}, "never split"),
         ({"retry": Retry(mode="topic")}, "retried whole"),
         ({"retry": Retry(age_max_s=60)}, "retried whole"),
+        ({"batch": Batch(repeatable=True, bytes_max=10**8)}, "one commit"),
         ({"tables": "totals"}, "cannot have tables"),
         ({"ordering": "key"}, "range of one partition"),
         ({"on": [Order, Bill]}, 'ordering="none"'),
