@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.framework.sample_events import ONE, Bill, Order, create_record, orders
 from tests.support.timeouts import HANG_TIMEOUT_S
-from tests.support.waiting import deliver
+from tests.support.waiting import deliver, eventually
 
 from sixfold import Batch, BatchContext, PermanentError, Retry, SyncBatchContext, TemporaryError, errors, function
 from sixfold.bus import NewRecord, TopicPartition, offset_metadata
@@ -210,6 +210,9 @@ async def test_the_dead_letters_of_the_largest_batch_fit_into_one_commit() -> No
     async with Harness(archive, topics=ONE) as harness:
         sink.error = PermanentError("x" * 9_000)
         await harness.publish(*orders(10_000))
+        await eventually(
+            lambda: sink.calls, "the batch is full"
+        )  # `until_idle` would end its window between two fetches
         await harness.until_idle(HANG_TIMEOUT_S)
         letters = await harness.dead_letters(archive)
     assert len(sink.calls) == 1
