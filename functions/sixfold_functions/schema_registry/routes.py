@@ -91,6 +91,7 @@ class ApiRequest:
         self.body = body
         self._path: Mapping[str, Any] = request.path_params
         self._query = request.query_params
+        self.subject = self.get_path_param("subject") or GLOBAL
 
     def get_path_param(self, name: str) -> str:
         """Returns a path parameter; an empty string if the path has none with this name."""
@@ -195,6 +196,8 @@ class _Api:
     def build_routes(self) -> Mapping[str, Mapping[str, Handler]]:
         """Returns the handlers by path and method."""
         subject = "/subjects/{subject:path}"
+        config = {"GET": self.get_compatibility_level, "PUT": self.set_level, "DELETE": self.unset_level}
+        mode = {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode}
         return {
             "/": {"GET": _respond_with({})},
             "/subjects": {"GET": self.list_subjects},
@@ -213,14 +216,10 @@ class _Api:
             "/schemas/guids/{guid}/ids": {"GET": self.list_ids_by_guid},
             f"/compatibility{subject}/versions/{{version}}": {"POST": self.check_compatibility},
             f"/compatibility{subject}/versions": {"POST": self.check_compatibility},
-            "/config": {"GET": self.get_compatibility_level, "PUT": self.set_level, "DELETE": self.unset_level},
-            "/config/{subject:path}": {
-                "GET": self.get_compatibility_level,
-                "PUT": self.set_level,
-                "DELETE": self.unset_level,
-            },
-            "/mode": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
-            "/mode/{subject:path}": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
+            "/config": config,
+            "/config/{subject:path}": config,
+            "/mode": mode,
+            "/mode/{subject:path}": mode,
             "/contexts": {"GET": _respond_with(["."])},
             "/v1/metadata/id": {
                 "GET": _respond_with(
@@ -242,21 +241,19 @@ class _Api:
     async def versions(self, request: ApiRequest) -> Any:
         """Lists the version numbers of a subject. `deleted` includes soft-deleted ones; `deletedOnly` lists only these."""
         state = await self.store.read()
-        subject = request.get_path_param("subject")
         deleted_only = request.get_flag("deletedOnly", "deleted_only")
-        versions = state.versions(subject, deleted=request.get_flag("deleted") or deleted_only)
+        versions = state.versions(request.subject, deleted=request.get_flag("deleted") or deleted_only)
         numbers = [version.version for version in versions if version.deleted or not deleted_only]
         if not numbers:
-            raise errors.subject_not_found_error(subject)
+            raise errors.subject_not_found_error(request.subject)
         return request.paginate(numbers)
 
     async def version(self, request: ApiRequest) -> Any:
         state = await self.store.read()
-        subject = request.get_path_param("subject")
         subject_version = subject_rules.get_version(
-            state, subject, request.get_path_param("version"), deleted=request.get_flag("deleted")
+            state, request.subject, request.get_path_param("version"), deleted=request.get_flag("deleted")
         )
-        return format_version(state, subject, subject_version)
+        return format_version(state, request.subject, subject_version)
 
     async def get_version_schema(self, request: ApiRequest) -> Any:
         body = await self.version(request)
@@ -267,10 +264,9 @@ class _Api:
         return (await self.store.read()).list_referrers(body["subject"], body["version"])
 
     async def register(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject")
         return await self.store.write(
             lambda state, now: subject_rules.register(
-                state, subject, subject_rules.parse_schema(state, request.body), now
+                state, request.subject, subject_rules.parse_schema(state, request.body), now
             )
         )
 
@@ -278,28 +274,25 @@ class _Api:
         """Returns the version of a subject that has the request's schema."""
         state = await self.store.read()
         candidate = subject_rules.parse_schema(state, request.body)
-        subject = request.get_path_param("subject")
         deleted = request.get_flag("deleted")
-        if not state.versions(subject, deleted=deleted):
-            raise errors.subject_not_found_error(subject)
-        subject_version = subject_rules.find(state, subject, candidate, deleted=deleted)
+        if not state.versions(request.subject, deleted=deleted):
+            raise errors.subject_not_found_error(request.subject)
+        subject_version = subject_rules.find(state, request.subject, candidate, deleted=deleted)
         if subject_version is None:
             raise errors.schema_not_found_error()
-        return format_version(state, subject, subject_version)
+        return format_version(state, request.subject, subject_version)
 
     async def delete_subject(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject")
         permanent = request.get_flag("permanent")
         return await self.store.write(
-            lambda state, now: subject_rules.delete_subject(state, subject, now, permanent=permanent)
+            lambda state, now: subject_rules.delete_subject(state, request.subject, now, permanent=permanent)
         )
 
     async def delete_version(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject")
         version = request.get_path_param("version")
         permanent = request.get_flag("permanent")
         return await self.store.write(
-            lambda state, now: subject_rules.delete_version(state, subject, version, now, permanent=permanent)
+            lambda state, now: subject_rules.delete_version(state, request.subject, version, now, permanent=permanent)
         )
 
     async def schemas(self, request: ApiRequest) -> Any:
@@ -344,49 +337,44 @@ class _Api:
         """
         state = await self.store.read()
         candidate = subject_rules.parse_schema(state, request.body)
-        subject = request.get_path_param("subject")
         version = request.get_path_param("version")
-        against = [subject_rules.get_version(state, subject, version)] if version else None
-        violations = subject_rules.find_violations(state, subject, candidate, against)
+        against = [subject_rules.get_version(state, request.subject, version)] if version else None
+        violations = subject_rules.find_violations(state, request.subject, candidate, against)
         return {"is_compatible": not violations, **({"messages": violations} if request.get_flag("verbose") else {})}
 
     async def get_compatibility_level(self, request: ApiRequest) -> Any:
         """Returns the compatibility level of a subject. If it has none, `defaultToGlobal` selects the global one."""
         state = await self.store.read()
-        subject = request.get_path_param("subject")
-        needs_own = subject != GLOBAL and not request.get_flag("defaultToGlobal")
-        if needs_own and not subject_rules.get_own_setting(state, subject, "compatibility"):
-            raise errors.no_compatibility_error(subject)
-        return {"compatibilityLevel": state.resolve_level(subject).value}
+        needs_own = request.subject != GLOBAL and not request.get_flag("defaultToGlobal")
+        if needs_own and not subject_rules.get_own_setting(state, request.subject, "compatibility"):
+            raise errors.no_compatibility_error(request.subject)
+        return {"compatibilityLevel": state.resolve_level(request.subject).value}
 
     async def set_level(self, request: ApiRequest) -> Any:
         subject_rules.check_settings(request.body, _NO_OTHER_SETTINGS)
-        subject = request.get_path_param("subject") or GLOBAL
         level = request.body.get("compatibility")
-        return await self.store.write(lambda state, now: subject_rules.set_level(state, subject, level, now))
+        return await self.store.write(lambda state, now: subject_rules.set_level(state, request.subject, level, now))
 
     async def unset_level(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject") or GLOBAL
-        return await self.store.write(lambda state, now: subject_rules.unset_level(state, subject, now))
+        return await self.store.write(lambda state, now: subject_rules.unset_level(state, request.subject, now))
 
     async def mode(self, request: ApiRequest) -> Any:
         """Returns the mode of a subject. If it has none, `defaultToGlobal` selects the global one."""
         state = await self.store.read()
-        subject = request.get_path_param("subject")
-        needs_own = subject != GLOBAL and not request.get_flag("defaultToGlobal")
-        if needs_own and not subject_rules.get_own_setting(state, subject, "mode"):
-            raise errors.no_mode_error(subject)
-        return {"mode": state.mode(subject)}
+        needs_own = request.subject != GLOBAL and not request.get_flag("defaultToGlobal")
+        if needs_own and not subject_rules.get_own_setting(state, request.subject, "mode"):
+            raise errors.no_mode_error(request.subject)
+        return {"mode": state.mode(request.subject)}
 
     async def set_mode(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject") or GLOBAL
         mode = request.body.get("mode")
         force = request.get_flag("force")
-        return await self.store.write(lambda state, now: subject_rules.set_mode(state, subject, mode, now, force=force))
+        return await self.store.write(
+            lambda state, now: subject_rules.set_mode(state, request.subject, mode, now, force=force)
+        )
 
     async def unset_mode(self, request: ApiRequest) -> Any:
-        subject = request.get_path_param("subject") or GLOBAL
-        return await self.store.write(lambda state, now: subject_rules.unset_mode(state, subject, now))
+        return await self.store.write(lambda state, now: subject_rules.unset_mode(state, request.subject, now))
 
 
 # The registry's topic. Other gateways write to it at the same time.
