@@ -9,7 +9,6 @@ from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.epoch import format_epoch
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
-from sixfold_functions.volume.protocol.retention import READER_TIMEOUT_S
 
 
 class VolumeError(errors.SixfoldError):
@@ -90,22 +89,6 @@ class StaleWriterError(VolumeError):
             f"{ack.writer or 'another writer'} (epoch {format_epoch(ack.epoch)}), which node {ack.node} follows now. "
             "Appends that were not acknowledged may or may not be durable: read the volume before you append "
             "them again"
-        )
-
-
-class ReadPointLostError(VolumeError):
-    """A reader reads at an LSN whose state the volume no longer keeps.
-
-    This happens if the reader has not reported its position to the writer for too long. Start a new read.
-    """
-
-    def __init__(self, volume: str, reader: str, lsn: int, low_water_lsn: int) -> None:
-        self.lsn = lsn
-        self.low_water_lsn = low_water_lsn
-        super().__init__(
-            f"volume {volume}: {reader} reads at LSN {lsn}, but the volume only keeps states from LSN "
-            f"{low_water_lsn} on, because the writer received no report from it for {READER_TIMEOUT_S:g} s. End "
-            "this read and start a new one"
         )
 
 

@@ -35,7 +35,6 @@ from sixfold_functions.volume import discovery, disk, metrics, node_client, pane
 from sixfold_functions.volume.cli import records as bulk
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import (
-    ReadPointLostError,
     ReplicaBehindError,
     VolumeClient,
     VolumeReplica,
@@ -541,22 +540,12 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
         read_points = writer.read_points.points
         async with following(volume, name="r1") as (replica, _):
             await replica.wait_for_lsn((await writer.append([b"one"])).last_lsn)
-            with replica.pin_read_point() as point:
-                await replica.wait_for_lsn((await writer.append([b"two"])).last_lsn)
-                assert point() == 1
-                await eventually(
-                    lambda: read_points.get_reader_lsns().get("r1") == 1, "the writer counts the replica's read"
-                )
-                assert read_points.get_reader_lsns() == {"r1": 1}
-                # As if the replica had been silent for ten seconds.
-                monkeypatch.setattr(writer.read_points, "compute_low_water", lambda durable_lsn: 2)
-                await writer.append([b"three"])
-                await eventually(lambda: replica.core.low_water_lsn == 2, "replicas hear of the mark")
-                with pytest.raises(ReadPointLostError, match=r"r1 reads at LSN 1, but .* states from LSN 2 on"):
-                    point()
-            await eventually(
-                lambda: read_points.get_reader_lsns() == {"r1": 3}, "the replica reads the newest state again"
-            )
+            await eventually(lambda: read_points.get_reader_lsns() == {"r1": 1}, "the writer counts the replica")
+            monkeypatch.setattr(writer.read_points, "compute_low_water", lambda durable_lsn: 2)
+            await writer.append([b"two"])
+            await writer.append([b"three"])
+            await eventually(lambda: replica.core.low_water_lsn == 2, "replicas hear of the mark")
+            await eventually(lambda: read_points.get_reader_lsns() == {"r1": 3}, "the replica reads the newest state")
         await eventually(lambda: not read_points.get_reader_lsns(), "one that stops says so")
 
 

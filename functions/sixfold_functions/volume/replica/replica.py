@@ -14,7 +14,7 @@ import functools
 import inspect
 import os
 import uuid
-from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from types import TracebackType
 from typing import NamedTuple, Self
 
@@ -32,7 +32,6 @@ from sixfold_functions.volume import discovery, errors, topics
 from sixfold_functions.volume.encryption.key_provider import wait_for_kms
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.encryption.settings import KeySettings
-from sixfold_functions.volume.errors import ReadPointLostError
 from sixfold_functions.volume.node_client import (
     READ_TIMEOUTS,
     CompactedError,
@@ -211,7 +210,7 @@ def _build_report(replica: VolumeReplica, *, released: bool = False) -> NewRecor
         reader=replica.name,
         zone=replica.zone,
         node=replica.node,
-        lsn=replica.oldest_read_lsn,
+        lsn=replica.read_point,
         applied_lsn=replica.read_point,
         durable_lsn=replica.core.durable_lsn,
         lag_ms=-1.0 if seconds is None else round(seconds * 1000, 1),
@@ -301,7 +300,6 @@ class VolumeReplica:
         self._applied_lsn = self.core.delivered_lsn
         self._applying = asyncio.Lock()
         self._changed = asyncio.Event()
-        self._read_points: dict[object, int] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._redo: asyncio.Task[None] | None = None
         self._catch_up = CatchUp(self)
@@ -337,11 +335,6 @@ class VolumeReplica:
         records = max(self.core.durable_lsn - self._applied_lsn, 0)
         return ReplicaLag(records, None if behind_ms is None else behind_ms / 1000)
 
-    @property
-    def oldest_read_lsn(self) -> int:
-        """The lowest LSN that a reader of this replica still uses; the last applied LSN if there is no reader."""
-        return min(self._read_points.values(), default=self._applied_lsn)
-
     async def wait_for_lsn(self, lsn: int, *, timeout_s: float = 10.0) -> int:
         """Waits until all records up to `lsn` are applied, so that clients can read their own writes.
 
@@ -367,28 +360,6 @@ class VolumeReplica:
         while True:
             self._check_failure()
             await self._changed.wait()
-
-    @contextlib.contextmanager
-    def pin_read_point(self) -> Iterator[Callable[[], int]]:
-        """Keeps the volume's state at the last applied LSN readable while the `with` block runs.
-
-        The block gets a function that returns this LSN. That function raises ReadPointLostError once the volume no
-        longer keeps the state.
-        """
-        key = object()
-        lsn = self._applied_lsn
-        self._read_points[key] = lsn
-
-        def get_read_point() -> int:
-            self._check_failure()
-            if lsn < self.core.low_water_lsn:
-                raise ReadPointLostError(self.volume, self.name, lsn, self.core.low_water_lsn)
-            return lsn
-
-        try:
-            yield get_read_point
-        finally:
-            del self._read_points[key]
 
     def _check_failure(self) -> None:
         if self.failure is not None:
