@@ -188,10 +188,12 @@ class VolumeClient:
         self._clock = clock or clocks.SystemClock()
         self._topics = placement.topics(volume)
         self._durable = TopicPartition(self._topics.durable, 0)
-        self._node_client = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
+        self.node_client = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
+        """The client that sends read requests directly to individual storage nodes."""
         self._pending_appends = PendingReplies[AppendResult]()
         self._listener: asyncio.Task[None] | None = None
-        self._announced: VolumeDurableAdvanced | None = None
+        self.announced: VolumeDurableAdvanced | None = None
+        """The writer's last announcement of the durable LSN; None if there was none."""
         self._membership_view = discovery.MembershipView(registry, volume)
         self._pending_changes = PendingReplies[Membership]()
         self._keyring = Keyring(bus, registry=registry, volume=volume, clock=self._clock, settings=key_settings)
@@ -204,23 +206,13 @@ class VolumeClient:
         """The volume's storage nodes, from the newest membership that was announced."""
         return self._membership_view.membership
 
-    @property
-    def announced(self) -> VolumeDurableAdvanced | None:
-        """The writer's last announcement of the durable LSN; None if there was none."""
-        return self._announced
-
-    @property
-    def node_client(self) -> NodeClient:
-        """The client that sends read requests directly to individual storage nodes."""
-        return self._node_client
-
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.build_specs(self.volume))
-        await self._node_client.__aenter__()
+        await self.node_client.__aenter__()
         try:
             await self._start_listening()
         except BaseException:
-            await self._node_client.__aexit__(None, None, None)
+            await self.node_client.__aexit__(None, None, None)
             raise
         return self
 
@@ -231,7 +223,7 @@ class VolumeClient:
             end = record.offset + 1  # announcements from here on are received, even those before the listener starts
         members = discovery.get_partition(self.volume)
         self._membership_view, members_offset = await discovery.load(self._bus, self._registry, self.volume)
-        self._node_client.set_membership(self.membership)
+        self.node_client.set_membership(self.membership)
         consumer = await self._bus.assign([self._durable, members], start=LATEST).__aenter__()
         try:
             await consumer.seek(self._durable, end)
@@ -244,12 +236,8 @@ class VolumeClient:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._stop_listening()
-        await self._node_client.__aexit__(None, None, None)
-
-    async def _stop_listening(self) -> None:
-        tasks = [task for task in (self._listener, self._rotations) if task is not None]
-        await cancel_and_wait(*tasks)
+        await cancel_and_wait(*filter(None, (self._listener, self._rotations)))
+        await self.node_client.__aexit__(None, None, None)
 
     async def _listen(self, consumer: Consumer) -> None:
         try:
@@ -263,7 +251,7 @@ class VolumeClient:
         event = self._membership_view.on_record(record)
         if not isinstance(event, VolumeMembersAnnounced):
             return
-        self._node_client.set_membership(self.membership)
+        self.node_client.set_membership(self.membership)
         if event.rejection:
             self._pending_changes.fail(event.request_id, self._rejected_error(event.rejection))
         elif event.request_id in self._pending_changes:
@@ -282,8 +270,8 @@ class VolumeClient:
             return  # not an announcement
         if not isinstance(event, VolumeDurableAdvanced) or event.volume != self.volume:
             return
-        if self._announced is None or event.epoch >= self._announced.epoch:
-            self._announced = event
+        if self.announced is None or event.epoch >= self.announced.epoch:
+            self.announced = event
         results = zip(event.request_ids, event.first_lsns, event.last_lsns, event.errors, strict=True)
         for request_id, first_lsn, last_lsn, rejection in results:
             if rejection:
@@ -356,7 +344,7 @@ class VolumeClient:
 
     async def _append_timeout_error(self, timeout_s: float, outcome: str) -> errors.QuorumLostError:
         """Creates the error for an append that was not acknowledged in time."""
-        replies = await self._node_client.request_all()
+        replies = await self.node_client.request_all()
         hint = "" if len(replies) < 4 else " Check that its writer is running (volume.writer in `sixfold status`)."
         return errors.QuorumLostError(
             f"an append is not durable after {timeout_s:g} s",
@@ -364,7 +352,7 @@ class VolumeClient:
             volume=self.volume,
             membership=self.membership,
             joining=[node for node, reply in replies.items() if reply.status.joining],
-            unknown=await self._node_client.list_unknown(set(self.membership.members) - replies.keys()),
+            unknown=await self.node_client.list_unknown(set(self.membership.members) - replies.keys()),
             outcome=outcome + hint,
         )
 
@@ -405,11 +393,11 @@ class VolumeClient:
         """
         requested_at_ms = clocks.now_ms(self._clock)
         replies, reports, keys = await asyncio.gather(
-            self._node_client.request_all(timeout_s=timeout_s),
+            self.node_client.request_all(timeout_s=timeout_s),
             status.read_status_events(self._bus, self._registry, self.volume, requested_at_ms),
             key_topic.read(self._bus, self._registry, self.volume),
         )
-        state = build_state(self.volume, replies, reports, self._announced, self.membership, now_ms=requested_at_ms)
+        state = build_state(self.volume, replies, reports, self.announced, self.membership, now_ms=requested_at_ms)
         return msgspec.structs.replace(state, encrypted=key_topic.is_encrypted(keys) if keys else None)
 
     async def poll_status(self, *, timeout_s: float = SLOW_NODE_TIMEOUT_S) -> VolumeState:
@@ -424,12 +412,12 @@ class VolumeClient:
 
     async def fetch_durable_point(self) -> tuple[int, int]:
         """Returns an epoch, and the highest LSN that is known to be durable in it. Raises NodeUnavailableError."""
-        replies = await poll(self._node_client.request_all, timeout_s=SLOW_NODE_TIMEOUT_S + self._bus.failover_s)
+        replies = await poll(self.node_client.request_all, timeout_s=SLOW_NODE_TIMEOUT_S + self._bus.failover_s)
         if not replies:
             raise NodeUnavailableError(
                 f"volume {self.volume}: no node responds; start them: {placement.start_command(self.volume)}"
             )
-        return read_point(replies.values(), self._announced, self.membership)
+        return read_point(replies.values(), self.announced, self.membership)
 
     async def read(self, from_lsn: int, count: int, *, node: str | None = None, timeout_s: float = 2.0) -> ReadResult:
         """Reads up to `count` records from `from_lsn` on.
@@ -451,7 +439,7 @@ class VolumeClient:
                 f"volume {self.volume}: {f'node {node} does not respond' if node else 'no node responds'}; "
                 f"start it: {placement.start_command(self.volume, node or 'all')}"
             )
-        epoch, durable_lsn = read_point(replies.values(), self._announced, self.membership)
+        epoch, durable_lsn = read_point(replies.values(), self.announced, self.membership)
         ranked = sorted(replies.values(), key=lambda reply: -compute_readable_lsn(reply, epoch, durable_lsn))
         readable_lsn_max = compute_readable_lsn(ranked[0], epoch, durable_lsn)
         last_lsn = min(readable_lsn_max if node else durable_lsn, from_lsn + count - 1)
@@ -473,23 +461,23 @@ class VolumeClient:
     async def _poll_sources(self, node: str | None, last_lsn: int, timeout_s: float) -> dict[str, VolumeReadReplied]:
         """Requests the status of `node`, or of all nodes until one has the durable records up to `last_lsn`."""
         if node:
-            return await poll(functools.partial(self._node_client.request_all, [node]), timeout_s=timeout_s)
+            return await poll(functools.partial(self.node_client.request_all, [node]), timeout_s=timeout_s)
 
         def has_source(replies: dict[str, VolumeReadReplied]) -> bool:
             if not replies:
                 return False
-            epoch, durable_lsn = read_point(replies.values(), self._announced, self.membership)
+            epoch, durable_lsn = read_point(replies.values(), self.announced, self.membership)
             readable_lsn = max(compute_readable_lsn(reply, epoch, durable_lsn) for reply in replies.values())
             return readable_lsn >= min(durable_lsn, last_lsn)
 
-        return await poll(self._node_client.request_all, has_source, timeout_s=timeout_s)
+        return await poll(self.node_client.request_all, has_source, timeout_s=timeout_s)
 
     async def _read(
         self, source: VolumeReadReplied, from_lsn: int, last_lsn: int, epoch: int, durable_lsn: int, timeout_s: float
     ) -> ReadResult:
         payloads: list[bytes] = []
         while (lsn := from_lsn + len(payloads)) <= last_lsn:
-            reply = await self._node_client.request(
+            reply = await self.node_client.request(
                 source.node,
                 from_lsn=lsn,
                 count=last_lsn - lsn + 1,

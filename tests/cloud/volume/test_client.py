@@ -201,7 +201,7 @@ def build_client(nodes: FakeNodeClient) -> VolumeClient:
     bus = SimpleNamespace(assign=lambda partitions, **_: None)
     volume_client = VolumeClient(cast("Bus", bus), registry=load_catalog().registry)
     volume_client._keyring._read_keys = mock.AsyncMock(return_value=[])
-    volume_client._node_client = nodes  # type: ignore[assignment]
+    volume_client.node_client = nodes  # type: ignore[assignment]
     return volume_client
 
 
@@ -221,14 +221,14 @@ async def test_a_read_waits_for_a_slow_node_if_the_fast_ones_lack_records() -> N
     nodes = FakeNodeClient({"a1": 3, "a2": 10})
     replies = [await nodes.request_all(["a1"], timeout_s=1.0), await nodes.request_all(timeout_s=1.0)]
     volume_client = build_client(nodes)
-    volume_client._announced = VolumeDurableAdvanced(volume="default", epoch=E1, durable_lsn=10, append_offset=0)
+    volume_client.announced = VolumeDurableAdvanced(volume="default", epoch=E1, durable_lsn=10, append_offset=0)
     with mock.patch.object(nodes, "request_all", side_effect=replies):
         assert len((await volume_client.read(1, 100)).payloads) == 10
 
 
 async def test_where_no_node_holds_the_read_point_that_is_an_error_and_what_is_there_can_be_read() -> None:
     volume_client = build_client(FakeNodeClient({"a1": 3, "a2": 7}))
-    volume_client._announced = VolumeDurableAdvanced(volume="default", epoch=E1, durable_lsn=10, append_offset=0)
+    volume_client.announced = VolumeDurableAdvanced(volume="default", epoch=E1, durable_lsn=10, append_offset=0)
     with pytest.raises(NodeUnavailableError) as unreachable:
         await volume_client.read(1, 100)
     assert "LSN 10 is durable, but no available node (zone a: a1, a2; zone b: none; " in str(unreachable.value)
