@@ -16,7 +16,7 @@ from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.pending_replies import PendingReplies
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import cancel_and_wait, discard_error
 from sixfold.process import Process
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
@@ -395,7 +395,7 @@ class ReadAhead:
     def _prefetch(self, first_lsn: int, last_lsn: int) -> _Prefetch:
         self._turn += 1
         task = asyncio.create_task(self._read(first_lsn, last_lsn, turn=self._turn), name="volume-read-ahead")
-        task.add_done_callback(_retrieve_error)
+        task.add_done_callback(discard_error)
         return _Prefetch(first_lsn, last_lsn, task)
 
     def _fill_window(self) -> None:
@@ -424,9 +424,3 @@ class ReadAhead:
         tasks = [prefetch.task for prefetch in self._prefetches]
         self._prefetches.clear()
         await cancel_and_wait(*tasks)
-
-
-def _retrieve_error(task: asyncio.Task[BatchReply | None]) -> None:
-    """Marks the error of an unused request as retrieved, so that asyncio does not log it."""
-    if not task.cancelled():
-        task.exception()

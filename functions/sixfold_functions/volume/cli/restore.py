@@ -13,7 +13,7 @@ from sixfold import errors, times
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold_functions.shared import object_store
@@ -302,17 +302,13 @@ async def _wait_for_first_exit(cluster: LocalCluster, stopping: asyncio.Event) -
     A storage node that exits with code 0 was replaced or asked to stop. The volume continues without it.
     """
 
-    async def end(name: str) -> None:
+    async def end(name: str) -> str:
         if await cluster.processes[name].wait() == 0 and name not in ("writer", "backup"):
             await stopping.wait()
+        return name
 
-    waiting = {asyncio.create_task(end(name)): name for name in cluster.processes}
-    stop = asyncio.create_task(stopping.wait())
-    try:
-        done, _ = await asyncio.wait([stop, *waiting], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await cancel_and_wait(stop, *waiting)
-    return None if stopping.is_set() else next((name for task, name in waiting.items() if task in done), None)
+    ended = await race(stopping.wait(), *map(end, cluster.processes))
+    return None if stopping.is_set() else str(ended)
 
 
 def _read_last_line(log: str) -> str:
