@@ -14,14 +14,13 @@ one before. So nobody without the root key can change, shorten, swap or leave ou
 from __future__ import annotations
 
 import bisect
-import collections
 import concurrent.futures
 import contextlib
 import hashlib
 import hmac
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import cramjam
@@ -257,23 +256,14 @@ class Archive:
         Checks that each point contains the hash of the point before it.
         """
         digest = None
-        for stored in self._read_ahead(range(first, last + 1)):
-            if digest not in (None, stored.point.previous):
-                raise self._damaged_error(
-                    _format_point_name(stored.point.sequence), "does not follow the point before it"
-                )
-            digest = stored.digest
-            yield stored.point
-
-    def _read_ahead(self, sequences: Iterable[int]) -> Iterator[StoredPoint]:
         with concurrent.futures.ThreadPoolExecutor(POINTS_AHEAD) as pool:
-            futures: collections.deque[concurrent.futures.Future[StoredPoint]] = collections.deque()
-            for sequence in sequences:
-                futures.append(pool.submit(self.read_point, sequence))
-                if len(futures) == POINTS_AHEAD:
-                    yield futures.popleft().result()
-            while futures:
-                yield futures.popleft().result()
+            for stored in pool.map(self.read_point, range(first, last + 1), buffersize=POINTS_AHEAD):
+                if digest not in (None, stored.point.previous):
+                    raise self._damaged_error(
+                        _format_point_name(stored.point.sequence), "does not follow the point before it"
+                    )
+                digest = stored.digest
+                yield stored.point
 
     def read_changes(self, point: RestorePoint) -> Iterator[Change]:
         """Yields the changes that are stored in the restore point `point`, in order."""
