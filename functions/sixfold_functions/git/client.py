@@ -5,7 +5,7 @@ from __future__ import annotations
 from sixfold.process import Process
 from sixfold_functions.git.catalog import arn, get_changed_repository, is_deleted, read_tag_keys
 from sixfold_functions.git.review.statuses import read as read_statuses
-from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git, git_bytes
+from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git
 from sixfold_functions.git.storage.errors import (
     AmbiguousRevisionError,
     FileNotInCommitError,
@@ -17,7 +17,6 @@ from sixfold_functions.git.storage.errors import (
     RepositoryNameError,
     RepositoryNotFoundError,
     RevisionNotFoundError,
-    SubmoduleError,
     TooLargeError,
 )
 from sixfold_functions.git.storage.object_reader import OBJECT_BYTES_MAX
@@ -43,12 +42,10 @@ __all__ = [
     "RepositoryNameError",
     "RepositoryNotFoundError",
     "RevisionNotFoundError",
-    "SubmoduleError",
     "TooLargeError",
     "arn",
     "get_changed_repository",
     "git",
-    "git_bytes",
     "is_deleted",
     "open_repositories",
     "read_statuses",

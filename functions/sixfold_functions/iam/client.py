@@ -25,7 +25,7 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.actors import format_actor, to_actor_arn
 from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
-from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer, require_profile
+from sixfold_functions.iam.admin import has_profile, load_directory, require_profile
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.agent_credentials import replicate_agent_credentials
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
@@ -149,7 +149,6 @@ __all__ = [
     "read_directory",
     "read_kms_keys",
     "record_service_session",
-    "register_issuer",
     "replicate_agent_credentials",
     "require_profile",
     "serve_credentials",

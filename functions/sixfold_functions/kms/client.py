@@ -36,8 +36,6 @@ from sixfold_functions.kms import signed_requests
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.data_key_cache import DataKey, DataKeyCache, Limits
 from sixfold_functions.kms.key_checks import find_key_problem
-from sixfold_functions.shared.root_key.root_key import RootKeyError
-from sixfold_functions.shared.root_key.vault import Vault, open_vault
 
 # Requests to `kms.serve`, and its signed replies.
 
@@ -173,10 +171,7 @@ __all__ = [
     "KmsError",
     "Limits",
     "ReplyTimeoutError",
-    "RootKeyError",
-    "Vault",
     "find_key_problem",
-    "open_vault",
 ]
 
 

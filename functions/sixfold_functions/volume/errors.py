@@ -83,7 +83,6 @@ class StaleWriterError(VolumeError):
     """Another writer took over the volume, so the writer that raises this error can no longer write."""
 
     def __init__(self, volume: str, writer: str, epoch: int, ack: VolumeNodeAcknowledged) -> None:
-        self.successor = ack.writer
         super().__init__(
             f"volume {volume}: writer {writer} (epoch {format_epoch(epoch)}) was replaced by "
             f"{ack.writer or 'another writer'} (epoch {format_epoch(ack.epoch)}), which node {ack.node} follows now. "

@@ -22,10 +22,11 @@ from sixfold.bus.base import Bus
 from sixfold.clock import SystemClock
 from sixfold.clock_guard import ClockGuard
 from sixfold_events.types.git import NO_COMMIT
-from sixfold_functions.git.client import GitRepositories, RepositoryBusyError, SubmoduleError
+from sixfold_functions.git.client import GitRepositories, RepositoryBusyError
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage import directory_lock, packing, working_copy
 from sixfold_functions.git.storage import repositories as storage
+from sixfold_functions.git.storage.errors import SubmoduleError
 
 GATEWAY = "http://127.0.0.1:6480"
 

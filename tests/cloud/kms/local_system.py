@@ -32,6 +32,7 @@ from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.aws_lambda.capability import capability as lambda_capability
 from sixfold_functions.iam import development_issuer
+from sixfold_functions.iam.admin import register_issuer
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.client import (
@@ -39,7 +40,6 @@ from sixfold_functions.iam.client import (
     assume_role,
     fetch_operator_credentials,
     read_directory,
-    register_issuer,
 )
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms_capability

@@ -29,11 +29,12 @@ from sixfold.files import system_file
 from sixfold_functions.iam.client import Credentials, fetch_operator_credentials
 from sixfold_functions.kms.audit import cli as audit_cli
 from sixfold_functions.kms.audit import entries
-from sixfold_functions.kms.client import KmsError, open_vault
+from sixfold_functions.kms.client import KmsError
 from sixfold_functions.shared.root_key import root_key, unseal_secrets
 from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
+from sixfold_functions.shared.root_key.vault import open_vault
 
 
 @pytest.fixture

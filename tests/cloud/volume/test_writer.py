@@ -379,9 +379,8 @@ async def test_a_second_writer_fences_the_first_which_learns_why(volume: InProce
     async with volume.writer("first") as first:
         await first.append([b"kept"])
         async with volume.writer("second") as second, volume.client() as client:
-            with pytest.raises(StaleWriterError, match=r"writer first .* was replaced by second") as stale:
+            with pytest.raises(StaleWriterError, match=r"writer first .* was replaced by second"):
                 await first.append([b"too late"])
-            assert stale.value.successor == "second"
             assert second.epoch > first.epoch
             await second.append([b"new"])
             payloads = (await client.read(1, 10, timeout_s=HANG_TIMEOUT_S)).payloads

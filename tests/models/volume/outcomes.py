@@ -7,7 +7,7 @@ from collections import Counter
 
 from sixfold_functions.volume import disk
 from sixfold_functions.volume.backup import object_format
-from sixfold_functions.volume.storage.node import CommittedRecordsLostError
+from sixfold_functions.volume.storage.control_files import CommittedRecordsLostError
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,7 +17,6 @@ from sixfold_functions.git.storage.errors import LfsObjectError
 from sixfold_functions.shared import content_store
 
 OWNER_KIND = "repository"
-OID = re.compile(r"[0-9a-f]{64}")
 POINTER_BYTES_MAX = 1024
 _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\noid sha256:([0-9a-f]{64})\nsize (\d{1,19})\n")
 

@@ -114,9 +114,6 @@ def build_error_reply(reply: VolumeReadReplied, error: str) -> VolumeReadReplied
     return msgspec.structs.replace(reply, payloads=[], batches=[], error=error)
 
 
-CommittedRecordsLostError = control_files.CommittedRecordsLostError
-
-
 class NodeLockedError(errors.SixfoldError):
     """Another process uses this node's directory."""
 
