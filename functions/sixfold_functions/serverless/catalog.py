@@ -61,6 +61,11 @@ class Catalog(Entries):
         alias = self.get_alias(application, LIVE)
         return replace(version, secrets=alias.secrets) if version and alias and alias.secrets.names else version
 
+    def get_live_version(self, application: str) -> Version | None:
+        """Returns the version that the alias `live` names; None if there is none."""
+        alias = self.get_alias(application, LIVE)
+        return self.get_version(application, alias.number) if alias else None
+
     def get_alias(self, application: str, name: str) -> Alias | None:
         """Returns an alias of an application; None if it does not exist."""
         return self[ALIASES].get(format_key(application, name))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, RELEASES, VERSIONS, Catalog, format_key
-from sixfold_functions.serverless.model import LIVE, Alias, Application, Canary, Release, Secrets, Version
+from sixfold_functions.serverless.model import Alias, Application, Canary, Release, Secrets, Version
 from sixfold_functions.shared.catalog import Change
 
 PREVIOUS_VERSIONS_MAX = 10
@@ -46,14 +46,8 @@ def list_releases(catalog: Catalog, application: str) -> list[Release]:
 
 def map_functions(catalog: Catalog) -> dict[str, str]:
     """Returns the application of each function that a live version declares."""
-    versions = [
-        catalog.get_version(name, alias.number)
-        for name in catalog[APPLICATIONS]
-        if (alias := catalog.get_alias(name, LIVE))
-    ]
-    return {
-        declaration.name: version.application for version in versions if version for declaration in version.declarations
-    }
+    versions = filter(None, map(catalog.get_live_version, catalog[APPLICATIONS]))
+    return {declaration.name: version.application for version in versions for declaration in version.declarations}
 
 
 def has_same_content(first: Version, second: Version) -> bool:

@@ -14,7 +14,7 @@ from sixfold.worker.dead_letters import DeadLetters, create_placeholder
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 from sixfold_functions.aws_lambda import event_source_mappings
 from sixfold_functions.serverless.catalog import STORE, Catalog
-from sixfold_functions.serverless.model import LIVE, Application
+from sixfold_functions.serverless.model import Application
 
 LETTERS_MAX = 200
 """Dead letters are counted up to this number."""
@@ -60,8 +60,7 @@ async def read(
 
 
 def _list_functions(catalog: Catalog, name: str) -> list[AnyFunction]:
-    alias = catalog.get_alias(name, LIVE)
-    version = catalog.get_version(name, alias.number) if alias else None
+    version = catalog.get_live_version(name)
     return [
         create_placeholder(declaration.name, declaration.topics, declaration.dead_letter_topic or None)
         for declaration in (version.declarations if version else ())

@@ -17,7 +17,7 @@ from sixfold.released import StoredType
 from sixfold_functions.serverless import stored_types
 from sixfold_functions.serverless.build.objects import read_manifest
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE
-from sixfold_functions.serverless.model import LIVE, Version
+from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 
@@ -36,8 +36,7 @@ async def list_applications(process: Process) -> list[released.Application]:
         return []
     cache = await process.resources.get(_Cache)
     catalog = await STORE.read(process)
-    aliases = filter(None, (catalog.get_alias(name, LIVE) for name in sorted(catalog[APPLICATIONS])))
-    versions = [catalog.get_version(alias.application, alias.number) for alias in aliases]
+    versions = [catalog.get_live_version(name) for name in sorted(catalog[APPLICATIONS])]
     applications = {
         version.id: cache.by_version_id.get(version.id) or await _load(process, version)
         for version in versions

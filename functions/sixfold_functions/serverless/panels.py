@@ -247,7 +247,7 @@ def _build_mappings_table(entries: Mapping[str, Health]) -> Table:
 async def _render_canary(view: View, catalog: Catalog, release: Release) -> list[Block]:
     """Returns the time that the canary of `release` has left, and the version of each partition."""
     alias = catalog.get_alias(release.application, LIVE)
-    version = catalog.get_version(release.application, alias.number) if alias else None
+    version = catalog.get_live_version(release.application)
     if alias is None or alias.canary is None or version is None:
         return []
     topics = [topic for declaration in version.declarations for topic in declaration.topics]

@@ -517,7 +517,7 @@ async def _wait_for_workers(application: str, ctx: StepContext, stable_s: float 
 
 def _find_target(catalog: Catalog, application: str) -> readiness.Target:
     alias = catalog.get_alias(application, LIVE)
-    version = catalog.get_version(application, alias.number) if alias else None
+    version = catalog.get_live_version(application)
     if alias is None or version is None:
         return readiness.Target((), revision=0, number=0)
     functions = [declaration.name for declaration in version.declarations]
