@@ -6,6 +6,7 @@ To add a role to a profile, the caller also needs `iam:PassRole` for the role, a
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -57,22 +58,19 @@ def get(request: OperationRequest) -> OperationResult:
 def list_(request: OperationRequest) -> OperationResult:
     """Handles ListInstanceProfiles."""
     profiles = operation.filter_by_path_prefix(request, request.directory.profiles, lambda profile: profile.path)
-    return OperationResult(
-        operation.paginate(
-            request, "InstanceProfiles", profiles, lambda profile: _format_profile(request, profile, tags=False)
-        )
-    )
+    return _paginate(request, profiles)
 
 
 def list_for_role(request: OperationRequest) -> OperationResult:
     """Handles ListInstanceProfilesForRole."""
     role = operation.get_role(request)
     profiles = {name: profile for name, profile in request.directory.profiles.items() if profile.role == role.name}
-    return OperationResult(
-        operation.paginate(
-            request, "InstanceProfiles", profiles, lambda profile: _format_profile(request, profile, tags=False)
-        )
-    )
+    return _paginate(request, profiles)
+
+
+def _paginate(request: OperationRequest, profiles: Mapping[str, InstanceProfileChanged]) -> OperationResult:
+    format_summary = functools.partial(_format_profile, request, tags=False)
+    return OperationResult(operation.paginate(request, "InstanceProfiles", profiles, format_summary))
 
 
 def add_role(request: OperationRequest) -> OperationResult:
