@@ -132,15 +132,10 @@ async def read_records(
     offsets = await bus.offsets(partition)
     start = max(start, offsets.start)
     end = offsets.end if end is None else min(end, offsets.end)
-    if start >= end:
-        return
-    async with bus.assign([partition]) as consumer:
-        await consumer.seek(partition, start)
-        async with contextlib.aclosing(reader.read_to_end(consumer, {partition: end})) as batches:
-            async for records in batches:
-                for record in records:
-                    if record.offset < end:
-                        yield record
+    async with contextlib.aclosing(reader.read_range(bus, partition, start, end)) as records:
+        async for record in records:
+            if record.offset < end:
+                yield record
 
 
 def decode_event(process: Process, record: Record) -> Event | None:
