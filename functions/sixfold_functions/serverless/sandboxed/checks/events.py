@@ -176,17 +176,13 @@ async def _find_unread(bus: Bus, usage: Usage, announcement: SchemaAnnounced) ->
         for partition, offsets in ranges.items():
             first = offsets.start if function.start == EARLIEST or usage.cls in function.reads else offsets.end
             starts[partition] = min(starts[partition], max(offsets.start, committed.get(partition, first)))
-    async with bus.assign(list(ranges)) as consumer:
-        for partition, start in starts.items():
-            await consumer.seek(partition, start)
-        batches = reader.read_to_end(consumer, {partition: offsets.end for partition, offsets in ranges.items()})
-        async with contextlib.aclosing(batches):
-            async for records in batches:
-                for record in records:
-                    with contextlib.suppress(DecodeError):
-                        identifier = str(avro.read_schema_id(record.value or b"", record.headers).identifier)
-                        if identifier in (announcement.guid, str(announcement.schema_id)):
-                            return f"{topic}:{record.partition}:{record.offset}"
+    ends = {partition: offsets.end for partition, offsets in ranges.items()}
+    async with contextlib.aclosing(reader.read_records(bus, starts, ends)) as records:
+        async for record in records:
+            with contextlib.suppress(DecodeError):
+                identifier = str(avro.read_schema_id(record.value or b"", record.headers).identifier)
+                if identifier in (announcement.guid, str(announcement.schema_id)):
+                    return f"{topic}:{record.partition}:{record.offset}"
     return ""
 
 
