@@ -9,7 +9,6 @@ import pytest
 from tests.cloud.kms.test_import_material import MATERIAL, build_import
 from tests.cloud.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
-from sixfold import times
 from sixfold_functions.kms.condition_keys import REQUEST_CONDITION_KEYS, build_spec_condition_keys
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.shared.policy import condition_keys
@@ -88,10 +87,10 @@ def test_policy_can_restrict_re_encryption_to_the_same_key() -> None:
 
 def test_policy_can_limit_the_expiry_of_imported_material() -> None:
     kms = Kms()
-    until = times.to_datetime(kms.now_ms + 10 * keys.DAY_MS)
+    until = keys.to_datetime(kms.now_ms + 10 * keys.DAY_MS)
     deny = statement("Deny", f"{ROLE}/r", Condition={"DateGreaterThan": {"kms:ValidTo": until.isoformat()}})
     key = kms.key(Origin="EXTERNAL", Policy=policy(deny))
-    late = times.to_datetime(kms.now_ms + 11 * keys.DAY_MS)
+    late = keys.to_datetime(kms.now_ms + 11 * keys.DAY_MS)
     assert (
         kms.rejected("ImportKeyMaterial", CALLER, **build_import(kms, key, MATERIAL), ValidTo=late)
         == "AccessDeniedException"

@@ -11,12 +11,11 @@ from cryptography.hazmat.primitives import hashes, keywrap, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from tests.cloud.kms.test_operations import DAY_MS, DOMAIN, NOW_MS, Kms
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
-from sixfold_functions.kms.operations import import_material
+from sixfold_functions.kms.operations import import_material, keys
 
 NO_EXPIRY: dict[str, Any] = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}
 MATERIAL = b"m" * 32
@@ -69,7 +68,7 @@ def test_a_key_works_with_its_owners_material_and_with_that_alone(algorithm: str
 def test_material_expires_even_without_maintenance() -> None:
     kms = Kms()
     key = kms.key(Origin="EXTERNAL")
-    until = times.to_datetime(NOW_MS + 5 * DAY_MS)
+    until = keys.to_datetime(NOW_MS + 5 * DAY_MS)
     kms("ImportKeyMaterial", **build_import(kms, key, MATERIAL), ValidTo=until)
     metadata = kms("DescribeKey", KeyId=key)["KeyMetadata"]
     assert (metadata["ExpirationModel"], metadata["ValidTo"]) == ("KEY_MATERIAL_EXPIRES", until)
@@ -161,9 +160,9 @@ def test_a_token_is_good_for_its_key_and_its_day() -> None:
 
 WRONG: list[tuple[str, dict[str, Any]]] = [
     ("ValidationException", {}),
-    ("ValidationException", {"ValidTo": times.to_datetime(NOW_MS)}),
-    ("ValidationException", {"ValidTo": times.to_datetime(NOW_MS + 366 * DAY_MS)}),
-    ("ValidationException", {**NO_EXPIRY, "ValidTo": times.to_datetime(NOW_MS + DAY_MS)}),
+    ("ValidationException", {"ValidTo": keys.to_datetime(NOW_MS)}),
+    ("ValidationException", {"ValidTo": keys.to_datetime(NOW_MS + 366 * DAY_MS)}),
+    ("ValidationException", {**NO_EXPIRY, "ValidTo": keys.to_datetime(NOW_MS + DAY_MS)}),
     ("ValidationException", {**NO_EXPIRY, "ImportType": "NEW_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),
     ("IncorrectKeyMaterialException", {**NO_EXPIRY, "ImportType": "EXISTING_KEY_MATERIAL"}),
     ("IncorrectKeyMaterialException", {**NO_EXPIRY, "ImportType": "EXISTING_KEY_MATERIAL", "KeyMaterialId": "00" * 32}),

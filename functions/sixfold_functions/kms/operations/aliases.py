@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AliasChanged
 from sixfold_functions.kms import authorization, key_store
@@ -141,8 +140,8 @@ def list_aliases(call: Call) -> Outcome:
             "AliasName": alias.alias,
             "AliasArn": key_store.format_arn_prefix(call.region.name) + alias.alias,
             "TargetKeyId": alias.key_id,
-            "CreationDate": times.to_datetime(alias.created_at_ms),
-            "LastUpdatedDate": times.to_datetime(alias.changed_at_ms),
+            "CreationDate": keys.to_datetime(alias.created_at_ms),
+            "LastUpdatedDate": keys.to_datetime(alias.changed_at_ms),
         }
         for alias in sorted(
             [*call.region.aliases.values(), *key_store.list_aws_aliases(call.region.name)],

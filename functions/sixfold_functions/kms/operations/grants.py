@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import GrantChanged, KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types
@@ -202,7 +201,7 @@ def _describe(call: Call, grant: GrantChanged) -> dict[str, Any]:
         "KeyId": f"{key_store.format_arn_prefix(grant.region)}key/{grant.key_id}",
         "GrantId": grant.grant_id,
         "Name": grant.name,
-        "CreationDate": times.to_datetime(grant.created_at_ms),
+        "CreationDate": keys.to_datetime(grant.created_at_ms),
         "GranteePrincipal": format_principal(grant.grantee),
         "IssuingAccount": authorization.ROOT_ARN,
         "Operations": list(grant.operations),

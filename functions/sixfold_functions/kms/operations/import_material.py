@@ -12,7 +12,6 @@ import msgspec
 from cryptography.hazmat.primitives import keywrap
 from msgspec.structs import replace
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, key_types, multi_region
@@ -138,7 +137,7 @@ def get_parameters(call: Call) -> Outcome:
         key,
         ImportToken=create_token(service.domain, arn, parameters, service.entropy),
         PublicKey=asymmetric.derive_public_key(private),
-        ParametersValidTo=times.to_datetime(until_ms),
+        ParametersValidTo=keys.to_datetime(until_ms),
     )
 
 

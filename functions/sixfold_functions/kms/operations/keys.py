@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import datetime
 import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
 from msgspec.structs import replace
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
@@ -32,6 +32,11 @@ PENDING = "PENDING_ROTATION"
 PENDING_IMPORTS = "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"
 
 
+def to_datetime(at_ms: int) -> datetime.datetime:
+    """Converts Unix milliseconds to a datetime in UTC."""
+    return datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
+
+
 def format_metadata(key: KeyChanged) -> dict[str, Any]:
     """Describes a key in the structure `KeyMetadata` of the AWS KMS API."""
     algorithms = key_types.SPECS[key.spec].usages[key.usage]
@@ -39,7 +44,7 @@ def format_metadata(key: KeyChanged) -> dict[str, Any]:
         "AWSAccountId": key_store.ACCOUNT,
         "KeyId": key.key_id,
         "Arn": key_store.format_key_arn(key),
-        "CreationDate": times.to_datetime(key.created_at_ms),
+        "CreationDate": to_datetime(key.created_at_ms),
         "Enabled": key.state == "Enabled",
         "Description": key.description,
         "KeyUsage": key.usage,
@@ -56,12 +61,12 @@ def format_metadata(key: KeyChanged) -> dict[str, Any]:
     if key.state == multi_region.PENDING_REPLICA_DELETION:
         description["PendingDeletionWindowInDays"] = key.deletion_days
     if key.state == "PendingDeletion":
-        description["DeletionDate"] = times.to_datetime(key.deletion_at_ms)
+        description["DeletionDate"] = to_datetime(key.deletion_at_ms)
     if key.origin == key_store.EXTERNAL and key.versions:
         ends_ms = key_store.find_next_expiry_ms(key)
         description["ExpirationModel"] = to_expiration_model(ends_ms)
         if ends_ms:
-            description["ValidTo"] = times.to_datetime(ends_ms)
+            description["ValidTo"] = to_datetime(ends_ms)
     if key.spec == key_types.SYMMETRIC and key.current_version:
         description["CurrentKeyMaterialId"] = to_material_id(key.current_version)
     return description
@@ -99,7 +104,7 @@ def format_material(key: KeyChanged, version: str, *, is_missing_in_replica: boo
         "KeyMaterialState": state,
     }
     if metadata.kind:
-        description |= {"RotationDate": times.to_datetime(metadata.at_ms), "RotationType": metadata.kind}
+        description |= {"RotationDate": to_datetime(metadata.at_ms), "RotationType": metadata.kind}
     if key.origin != key_store.EXTERNAL:
         return description
     description["ImportState"] = "IMPORTED" if version in key.versions else "PENDING_IMPORT"
@@ -108,7 +113,7 @@ def format_material(key: KeyChanged, version: str, *, is_missing_in_replica: boo
     if version in key.versions:
         description["ExpirationModel"] = to_expiration_model(metadata.ends_ms)
         if metadata.ends_ms:
-            description["ValidTo"] = times.to_datetime(metadata.ends_ms)
+            description["ValidTo"] = to_datetime(metadata.ends_ms)
     return description
 
 

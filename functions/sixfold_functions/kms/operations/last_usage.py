@@ -11,10 +11,10 @@ from typing import Annotated
 
 import msgspec
 
-from sixfold import times
 from sixfold_events.types.kms import AuditRecordAppended, KeyUsed
 from sixfold_functions.kms import authorization, key_store
 from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.operations.keys import to_datetime
 
 CRYPTOGRAPHIC_OPERATIONS = frozenset(
     {
@@ -84,13 +84,13 @@ def get_last_usage(call: Call) -> Outcome:
     """
     key = authorization.get_usable_key(call)
     used = call.region.uses.get(key.key_id)
-    created = times.to_datetime(key.created_at_ms)
+    created = to_datetime(key.created_at_ms)
     last = (
         {}
         if used is None
         else {
             "Operation": used.operation,
-            "Timestamp": times.to_datetime(used.used_at_ms),
+            "Timestamp": to_datetime(used.used_at_ms),
             "CloudTrailEventId": used.event_id,
             "KmsRequestId": used.request_id,
         }

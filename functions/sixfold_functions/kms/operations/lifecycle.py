@@ -9,7 +9,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sixfold import times
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
@@ -74,7 +73,7 @@ def get_rotation_status(call: Call) -> Outcome:
     response: dict[str, Any] = {"KeyId": key_store.format_key_arn(key), "KeyRotationEnabled": rotates}
     if rotates:
         response["RotationPeriodInDays"] = key.rotation_days
-        response["NextRotationDate"] = times.to_datetime(key.rotates_at_ms)
+        response["NextRotationDate"] = keys.to_datetime(key.rotates_at_ms)
     return Outcome(response, key_store.format_key_arn(key))
 
 
@@ -150,7 +149,7 @@ def schedule_deletion(call: Call) -> Outcome:
     else:
         deletion_at_ms = call.service.now_ms + days * DAY_MS
         changed = replace(key, state="PendingDeletion", deletion_at_ms=deletion_at_ms, deletion_days=days)
-        result["DeletionDate"] = times.to_datetime(deletion_at_ms)
+        result["DeletionDate"] = keys.to_datetime(deletion_at_ms)
     changed = _start_waiting(call, changed)
     result["KeyState"] = changed.state
     return Outcome(result, arn, (changed,))
