@@ -169,7 +169,7 @@ async def read_topic(bus: Bus, topic: str) -> AsyncGenerator[list[Record]]:
 async def read_last_records(bus: Bus, ends: Mapping[TopicPartition, int], count: int) -> list[Record]:
     """Reads the `count` offsets before each of `ends`."""
     starts = {partition: max((await bus.offsets(partition)).start, end - count) for partition, end in ends.items()}
-    records = [record async for record in read_records(bus, starts, ends)]
+    records = [record async for page in read_pages(bus, starts, ends) for record in page]
     return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
 
 
