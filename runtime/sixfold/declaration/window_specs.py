@@ -25,6 +25,8 @@ WINDOW_END_HEADER = "sixfold_window_end"
 """A header of each result, in Unix milliseconds. Its causation id has the window's name, start and key."""
 _DURATION_MAX_S = 100 * 366 * 86400
 _CLOSING_INTERVAL_MS_MAX = 1_000
+_TYPE_OF_INITIAL: Any = None
+"""As a default, a plain None would be the type of the aggregate for pyright."""
 _REQUIRED: Any = None
 """The default of an option that must be given. Python's own error would not say how to choose it."""
 
@@ -68,7 +70,7 @@ class _Spec[A]:
     """Aggregation function: (aggregate, value) → new aggregate."""
     initial: A | None = None
     """Initial aggregate. Each window gets its own copy."""
-    value_type: TypeForm[A] | None = None
+    value_type: TypeForm[A] | None = _TYPE_OF_INITIAL
     """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`; for an int, `int | float`."""
     grace_s: Duration = _REQUIRED
     """Required: how far the events of a key can be out of order. An event this long after a window's end closes it."""
