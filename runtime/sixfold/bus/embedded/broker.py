@@ -19,6 +19,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
+from sixfold.bus.acls import Resource
 from sixfold.bus.base import BusError, DiskFullError, FencedError, UnknownTopicError
 from sixfold.bus.embedded import Settings, export, group_coordinator, log_cleaner, metadata, protocol, storage
 from sixfold.bus.embedded.authorizer import Authorizer
@@ -304,18 +305,6 @@ class Broker:
             flush_writes=self._committer.flush,
             on_disk_error=self._on_disk_error,
         )
-        self._handlers: dict[type, Callable[[protocol.Call], protocol.Reply]] = {
-            protocol.CreateTopics: self._create_topics,
-            protocol.DeleteTopic: self._delete_topic,
-            protocol.DeleteRecords: self._delete_records,
-            protocol.AlterTopic: self._alter_topic,
-            protocol.GetOffsets: self._get_offsets,
-            protocol.OffsetAt: self._find_offset_at,
-            protocol.GetCommitted: self._get_committed,
-            protocol.ListMembers: self._list_members,
-            protocol.GetState: self._get_state,
-            protocol.ScanState: self._scan_state,
-        }
 
     def on_open(self, session: Session) -> None:
         if not self._closed:
@@ -355,35 +344,74 @@ class Broker:
         return self._authorizers[session]
 
     def _dispatch(self, session: Session, request: protocol.Request) -> None:
-        if isinstance(request, protocol.Write):
-            self._write(session, request)
-        elif isinstance(request, protocol.Fetch):
-            self._fetches.add(session, request)
-        elif isinstance(request, protocol.Join):
-            self._committer.flush()
-            self._markers.mark_member_joined(session.process)
-            self._coordinator.join(session, request)
-        elif isinstance(request, protocol.Revoked):
-            self._committer.flush()
-            self._coordinator.on_revoked(session, request)
-        elif isinstance(request, protocol.Leave):
-            self._committer.flush()
-            self._fetches.drop(session, request.consumer)
-            self._coordinator.leave(session, request.consumer)
-            session.push(protocol.Done(id=request.id))
-        elif isinstance(request, protocol.ListTopics):
-            self._committer.flush()
-            session.push(protocol.Topics(id=request.id, topics=self._list_topics(session), log_id=self._log_id))
-        elif isinstance(request, protocol.ListGroups):
-            self._committer.flush()
-            session.push(protocol.Groups(id=request.id, names=self._list_groups(session)))
-        elif isinstance(request, protocol.Export):
-            self._committer.flush()
-            session.push(protocol.Exported(id=request.id, page=self._exports.build_page(session.number, request)))
-        else:
-            assert not isinstance(request, protocol.Hello)
-            self._committer.flush()
-            session.push(self._handlers[type(request)](request))
+        if not isinstance(request, protocol.Write | protocol.Fetch):
+            self._committer.flush()  # the other requests must see all earlier writes
+        match request:
+            case protocol.Write():
+                self._write(session, request)
+            case protocol.Fetch():
+                self._fetches.add(session, request)
+            case protocol.Join():
+                self._markers.mark_member_joined(session.process)
+                self._coordinator.join(session, request)
+            case protocol.Revoked():
+                self._coordinator.on_revoked(session, request)
+            case protocol.Leave():
+                self._fetches.drop(session, request.consumer)
+                self._coordinator.leave(session, request.consumer)
+                session.push(protocol.Done(id=request.id))
+            case protocol.CreateTopics() | protocol.AlterTopic() | protocol.DeleteTopic() | protocol.DeleteRecords():
+                self._change_topics(request)
+                session.push(protocol.Done(id=request.id))
+            case _:
+                session.push(self._answer_query(session, request))
+
+    def _change_topics(self, request: protocol.Call) -> None:
+        match request:
+            case protocol.CreateTopics():
+                if self._catalog.create(request.specs):
+                    self._coordinator.rebalance()
+            case protocol.AlterTopic():
+                if self._catalog.alter(request.spec):
+                    self._coordinator.rebalance()
+            case protocol.DeleteTopic():
+                partitions = self._catalog.delete(request.name)
+                self._log_cleaner.on_topic_deleted()
+                self._coordinator.rebalance()
+                self._fetches.fail_deleted(partitions)
+            case protocol.DeleteRecords():
+                self._delete_records(request)
+
+    def _answer_query(self, session: Session, request: protocol.Request) -> protocol.Reply:
+        match request:
+            case protocol.ListTopics():
+                topics = [
+                    topic for name, topic in self._catalog.topics.items() if self._is_visible(session, "topic", name)
+                ]
+                return protocol.Topics(id=request.id, topics=topics, log_id=self._log_id)
+            case protocol.ListGroups():
+                names = [name for name in self._group_offsets.list_names() if self._is_visible(session, "group", name)]
+                return protocol.Groups(id=request.id, names=names)
+            case protocol.ListMembers():
+                return protocol.Members(id=request.id, members=self._coordinator.list_members(request.group))
+            case protocol.GetOffsets():
+                logs = [self._get_log(partition) for partition in request.partitions]
+                return protocol.Ranges(id=request.id, ranges=[(log.start, log.end) for log in logs])
+            case protocol.OffsetAt():
+                log = self._get_log(request.partition)
+                return protocol.OffsetReply(id=request.id, offset=self._store.offset_at(log.id, request.timestamp_ms))
+            case protocol.GetCommitted():
+                return protocol.Committed(id=request.id, offsets=self._group_offsets.committed(request.group))
+            case protocol.GetState():
+                value = self._group_offsets.get_state(request.group, request.table, request.partition, request.key)
+                return protocol.Rows(
+                    id=request.id, rows=[] if value is None else [(request.key, value)], has_more=False
+                )
+            case protocol.ScanState():
+                return self._scan_state(request)
+            case protocol.Export():
+                return protocol.Exported(id=request.id, page=self._exports.build_page(session.number, request))
+        raise AssertionError(f"expected a query, found {type(request).__name__}")
 
     def close(self) -> None:
         """Commits the waiting writes and stops serving requests.
@@ -492,41 +520,10 @@ class Broker:
                 return []
         return None
 
-    def _list_topics(self, session: Session) -> list[protocol.Topic]:
-        if not session.requires_token:
-            return list(self._catalog.topics.values())
-        authorizer = self._get_authorizer(session)
-        return [
-            topic for name, topic in self._catalog.topics.items() if authorizer.is_allowed("Describe", "topic", name)
-        ]
+    def _is_visible(self, session: Session, resource: Resource, name: str) -> bool:
+        return not session.requires_token or self._get_authorizer(session).is_allowed("Describe", resource, name)
 
-    def _list_groups(self, session: Session) -> list[str]:
-        names = self._group_offsets.list_names()
-        if not session.requires_token:
-            return names
-        authorizer = self._get_authorizer(session)
-        return [name for name in names if authorizer.is_allowed("Describe", "group", name)]
-
-    def _list_members(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.ListMembers)
-        return protocol.Members(id=request.id, members=self._coordinator.list_members(request.group))
-
-    def _create_topics(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.CreateTopics)
-        if self._catalog.create(request.specs):
-            self._coordinator.rebalance()
-        return protocol.Done(id=request.id)
-
-    def _delete_topic(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.DeleteTopic)
-        partitions = self._catalog.delete(request.name)
-        self._log_cleaner.on_topic_deleted()
-        self._coordinator.rebalance()
-        self._fetches.fail_deleted(partitions)
-        return protocol.Done(id=request.id)
-
-    def _delete_records(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.DeleteRecords)
+    def _delete_records(self, request: protocol.DeleteRecords) -> None:
         log = self._get_log(request.partition)
         start = log.start
         for head in self._store.iter_heads(log.id, log.start):
@@ -536,18 +533,6 @@ class Broker:
         if start > log.start:
             with self._store.transaction():
                 self._store.truncate(log.id, start)
-        return protocol.Done(id=request.id)
-
-    def _alter_topic(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.AlterTopic)
-        if self._catalog.alter(request.spec):
-            self._coordinator.rebalance()
-        return protocol.Done(id=request.id)
-
-    def _get_offsets(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.GetOffsets)
-        logs = [self._get_log(partition) for partition in request.partitions]
-        return protocol.Ranges(id=request.id, ranges=[(log.start, log.end) for log in logs])
 
     def _get_log(self, partition: int) -> PartitionLog:
         log = self._store.logs.get(partition)
@@ -555,24 +540,7 @@ class Broker:
             raise UnknownTopicError("the topic was deleted; create it again")
         return log
 
-    def _find_offset_at(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.OffsetAt)
-        self._get_log(request.partition)
-        return protocol.OffsetReply(
-            id=request.id, offset=self._store.offset_at(request.partition, request.timestamp_ms)
-        )
-
-    def _get_committed(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.GetCommitted)
-        return protocol.Committed(id=request.id, offsets=self._group_offsets.committed(request.group))
-
-    def _get_state(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.GetState)
-        value = self._group_offsets.get_state(request.group, request.table, request.partition, request.key)
-        return protocol.Rows(id=request.id, rows=[] if value is None else [(request.key, value)], has_more=False)
-
-    def _scan_state(self, request: protocol.Call) -> protocol.Reply:
-        assert isinstance(request, protocol.ScanState)
+    def _scan_state(self, request: protocol.ScanState) -> protocol.Rows:
         rows, has_more = self._group_offsets.scan_state(
             request.group, request.table, request.partition, request.start, request.end, request.limit, _ROWS_BYTES_MAX
         )
