@@ -160,17 +160,19 @@ class TopicCache:
                     batch_bytes_max=self._settings.batch_bytes_max,
                     select_partition=self._select_partition,
                 )
-                bases = await self._connection.write(
-                    builder.to_batches(),
+                request = protocol.Write(
+                    producer=self._connection.producer,
+                    sent_ms=clocks.now_ms(self._clock),
+                    batches=builder.to_batches(),
                     consumer=consumer,
                     group=group,
-                    state=state,
-                    offsets=list(offsets.items()) if offsets else None,
-                    sources=sources,
-                    keep_after_timeout=keep_after_timeout,
+                    state=state or [],
+                    offsets=list(offsets.items()) if offsets else [],
+                    sources=list(sources),
                     durable=durable,
                 )
-                return builder.compute_positions(bases)
+                written = await self._connection.call(request, protocol.Written, keep_after_timeout=keep_after_timeout)
+                return builder.compute_positions(written.bases)
             except UnknownTopicError, RecordTooLargeError, errors.UsageError:
                 # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or
                 # a higher limit.

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import math
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, cast
 
@@ -335,38 +335,6 @@ class BrokerConnection:
         """Unregisters the consumer with this number, so that it gets no more messages."""
         self._consumers.pop(consumer_id, None)
 
-    async def write(
-        self,
-        batches: list[protocol.Batch],
-        *,
-        consumer: int = 0,
-        group: str = "",
-        state: list[protocol.StateRow] | None = None,
-        offsets: list[tuple[int, int]] | None = None,
-        sources: Sequence[int] = (),
-        keep_after_timeout: bool = False,
-        durable: bool = True,
-    ) -> list[int]:
-        """Appends records, stores state and commits offsets atomically. Returns the first offset of each batch.
-
-        If the broker process dies before it replies, the write is sent again to the next broker. Raises
-        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep_after_timeout` is True
-        and the write was queued, the error is an InDoubtError. Pass `error.call` to the method `resume_waiting` to wait
-        for the same write, which is stored only once.
-        """
-        request = protocol.Write(
-            producer=self.producer,
-            sent_ms=clocks.now_ms(self.clock),
-            batches=batches,
-            consumer=consumer,
-            group=group,
-            state=state or [],
-            offsets=offsets or [],
-            durable=durable,
-            sources=list(sources),
-        )
-        return (await self.call(request, protocol.Written, keep_after_timeout=keep_after_timeout)).bases
-
     async def resume_waiting(self, call: PendingCall) -> None:
         """Waits again for the reply to a write whose outcome is unknown."""
         self._calls.restart_timeout(call)
@@ -382,8 +350,9 @@ class BrokerConnection:
         """Sends `request` to the broker (the process that owns the log), and returns its reply of the type `reply_type`.
 
         Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If
-        `keep_after_timeout` is true and the request was queued, raises InDoubtError instead. The caller can then wait
-        for the reply again.
+        `keep_after_timeout` is true and the request was queued, raises InDoubtError instead. Pass `error.call` to
+        `resume_waiting` to wait again. If the broker dies before it replies, the next one gets the request; a write is
+        stored only once.
         """
         if self._closed:
             raise BusUnavailableError("the bus is not open; use it inside `async with`")

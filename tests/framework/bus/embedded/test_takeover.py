@@ -289,11 +289,11 @@ async def test_a_retry_returns_the_offsets_of_a_stored_write_and_stores_a_lost_o
     bus: EmbeddedBus, client: connection.BrokerConnection
 ) -> None:
     one, two = await get_partition_ids(client)
-    await client.write([batch(one, b"earlier")])
+    await client.call(write(client, batch(one, b"earlier")), protocol.Written)
     request = write(client, batch(one, b"a", b"b"), batch(two, b"c"), batch(one, b"d"))
     first = (await client.call(request, protocol.Written)).bases
     await bus.publish([NewRecord("t", b"other", partition=0), NewRecord("t", b"other", partition=1)])
-    await client.write([batch(one, b"later")])
+    await client.call(write(client, batch(one, b"later")), protocol.Written)
     assert await resend(client, request) == first == [1, 0, 3]
     assert [(await bus.offsets(TopicPartition("t", number))).end for number in (0, 1)] == [6, 2]
     request.sequence = 1000  # the owner has never seen it
@@ -317,6 +317,7 @@ async def test_the_owner_fences_a_member_that_missed_a_rebalance(
 ) -> None:
     (partition, _) = await get_partition_ids(client)
     async with waiting.member(bus, "g", ["t"], 2):
+        request = write(client, batch(partition, b"zombie"), consumer=1, group="g", offsets=[(partition, 7)])
         with pytest.raises(FencedError, match="nothing was committed"):
-            await client.write([batch(partition, b"zombie")], consumer=1, group="g", offsets=[(partition, 7)])
+            await client.call(request, protocol.Written)
     assert (await bus.committed("g"), await bus.offsets(TopicPartition("t", 0))) == ({}, (0, 0))
