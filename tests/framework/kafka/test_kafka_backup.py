@@ -57,7 +57,7 @@ async def system(
 async def override_setting(system: System, topic: str, name: str, value: str | None) -> str | None:
     """Sets a Kafka setting of a topic, and returns its previous override."""
     async with KafkaBus(system.bus.url.removeprefix("kafka://"), data_dir=system.data_dir, clock=system.clock) as bus:
-        return await kafka_admin.override_setting(bus.build_context().admin, topic, name, value, system.clock)
+        return await kafka_admin.override_setting(bus.context.admin, topic, name, value, system.clock)
 
 
 @pytest.fixture

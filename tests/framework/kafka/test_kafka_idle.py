@@ -43,7 +43,7 @@ async def wait_until_idle(bus: Any, topic: str, partition_count: int) -> None:
     """Waits until the shared fetches have this many partitions of `topic`, counted for each consumer."""
 
     async def count() -> int:
-        waiters = [waiter for waiters in bus._shared_fetcher._waiters.values() for waiter in waiters]
+        waiters = [waiter for waiters in bus.context.shared_fetcher._waiters.values() for waiter in waiters]
         return sum(name == topic for waiter in waiters if waiter.is_included for name, _ in waiter.positions)
 
     await waiting.wait_until_equal(count, partition_count, 60)

@@ -46,6 +46,7 @@ from sixfold.bus.kafka import (
 )
 from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import deletion_check, readers, restore, store
 from sixfold.bus.kafka.state.exporter import KafkaStateExporter
 from sixfold.bus.kafka.topic_listing import TopicLister
@@ -71,13 +72,23 @@ class KafkaBus:
         self._admin = admin.TopicAdmin(bootstrap, clock, self._settings)
         self._lister = TopicLister(self._admin)
         self._publisher = producer.KafkaProducer(bootstrap, clock, self._settings, self._admin, TopicPartitioners(self))
-        self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(self._admin.connector, self._settings)
-        self._session_timeouts_s: dict[str, float] = {}
         self._checked_changelog_ids: set[bytes] = set()
-        self._watcher = rebalance.TopicWatcher(self._lister, clock)
-        self._shared_fetcher = long_polling.SharedFetcher(self._admin, self._settings)
-        self._replicas = readers.ReaderReplicas(self, clock, data_dir, self._create_restorer)
+        self.context = ClientContext(
+            self,
+            bootstrap,
+            clock,
+            self._settings,
+            self._admin,
+            self._publisher,
+            self._reader,
+            data_dir,
+            connection.FetchTuner(self._settings),
+            rebalance.TopicWatcher(self._lister, clock),
+            long_polling.SharedFetcher(self._admin, self._settings),
+            session_timeouts_s={},
+        )
+        self._replicas = readers.ReaderReplicas(self.context)
 
     @property
     def url(self) -> str:
@@ -201,7 +212,7 @@ class KafkaBus:
         ids = {version.topic_id for version in versions.values()}
         if ids.isdisjoint(self._checked_changelog_ids):
             with contextlib.suppress(BusRejectedError):  # a reader needs no ACL for the group
-                await deletion_check.check_table(self.build_context(), group, table, declared)
+                await deletion_check.check_table(self.context, group, table, declared)
             self._checked_changelog_ids |= ids
 
     async def read_row(
@@ -228,9 +239,6 @@ class KafkaBus:
         log = TopicPartition(changelog_topics.format_topic_name(group, table), partition)
         return await self._replicas.read_rows(group, log, start, end, limit, as_of_s)
 
-    def _create_restorer(self, group: str, state_store: store.StateStore) -> restore.Restorer:
-        return restore.Restorer(group, self, self._admin, self._reader, self._clock, self._settings, state_store)
-
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return {partition: entry.offset for partition, entry in (await self._admin.committed(group)).items()}
 
@@ -252,8 +260,8 @@ class KafkaBus:
         state: Iterable[State] = (),
     ) -> None:
         unused_store = store.StateStore(self._data_dir, changelog_topics.format_group_prefix(group), self._clock)
-        logs = await self._create_restorer(group, unused_store).list_changelogs()
-        await offset_reset.reset_offsets(self.build_context(), group, offsets, logs, metadata or {}, state)
+        logs = await restore.Restorer(self.context, group, unused_store).list_changelogs()
+        await offset_reset.reset_offsets(self.context, group, offsets, logs, metadata or {}, state)
 
     async def list_members(self, group: str) -> list[str]:
         return await groups.list_members(self._admin, group)
@@ -265,7 +273,7 @@ class KafkaBus:
         return await groups.save_offsets(self._admin, group)
 
     async def restore_offsets(self, group: str, saved: bytes) -> None:
-        await groups.restore_offsets(self.build_context(), group, saved)
+        await groups.restore_offsets(self.context, group, saved)
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
         partitions = await self._list_partitions(topics)
@@ -303,7 +311,7 @@ class KafkaBus:
         placement: Placement = ANY_PARTITION,
     ) -> Consumer:
         return consumer.KafkaConsumer(
-            self.build_context(),
+            self.context,
             group=group,
             names=topics,
             start=start,
@@ -322,38 +330,13 @@ class KafkaBus:
         start: Start = EARLIEST,
         group: str | None = None,
     ) -> Consumer:
-        return consumer.KafkaConsumer(self.build_context(), group=group, pinned=partitions, start=start)
+        return consumer.KafkaConsumer(self.context, group=group, pinned=partitions, start=start)
 
     def open_state_exporter(self, group: str, tables: Collection[str]) -> StateExporter:
-        return KafkaStateExporter(self.build_context(), group, tables)
+        return KafkaStateExporter(self.context, group, tables)
 
     def get_socket_path(self, name: str) -> Path | None:
         return None
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:
-        return channel.KafkaChannel(
-            self._bootstrap,
-            partition,
-            offset,
-            admin=self._admin,
-            reader=self._reader,
-            clock=self._clock,
-            settings=self._settings,
-        )
-
-    def build_context(self) -> transactions.ClientContext:
-        """Returns the parts of this bus that its consumers, exporters and importers share."""
-        return transactions.ClientContext(
-            self,
-            self._bootstrap,
-            self._clock,
-            self._settings,
-            self._admin,
-            self._publisher,
-            self._reader,
-            self._data_dir,
-            self._fetch_tuner,
-            self._watcher,
-            self._shared_fetcher,
-            self._session_timeouts_s,
-        )
+        return channel.KafkaChannel(self.context, partition, offset)

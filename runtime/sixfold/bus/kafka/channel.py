@@ -14,13 +14,14 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
-from sixfold.bus.kafka import admin, leader_epochs, offsets, positions, producer
+from sixfold.bus.kafka import admin, leader_epochs, positions, producer
 from sixfold.bus.kafka.client import aiokafka_internals, api_versions, batch_reader, connection, error_codes
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 from sixfold.bus.kafka.client.connector import CONNECTION_ERRORS
 from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, ProduceRequest
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.concurrency.backoff import Backoff
 
 # Connections to the leaders of partitions.
@@ -135,12 +136,9 @@ was sent, there is another cause."""
 class Outbox:
     """The writing half of a channel on Kafka. It sends Produce requests directly to the leaders of partitions."""
 
-    def __init__(self, bootstrap: str, admin: admin.TopicAdmin, clock: clocks.Clock, settings: KafkaSettings) -> None:
-        self._bootstrap = bootstrap
-        self._admin = admin
-        self._clock = clock
-        self._settings = settings
-        self._brokers = LeaderConnections(admin, settings, on_disconnect=self._schedule_resend)
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self._brokers = LeaderConnections(context.admin, context.settings, on_disconnect=self._schedule_resend)
         self._last_sent: NewRecord | None = None
         """The last record passed to `send`."""
         self._resend_task: asyncio.Task[None] | None = None
@@ -163,19 +161,19 @@ class Outbox:
             await self._check(record)
         start = 0
         while start < len(records):
-            batch = RecordBatch(self._settings.batch_bytes)
-            start += batch.add(records[start:], clocks.now_ms(self._clock))
+            batch = RecordBatch(self._context.settings.batch_bytes)
+            start += batch.add(records[start:], clocks.now_ms(self._context.clock))
             await self._deliver(topic, partitions, batch.build())
 
     async def _check(self, record: NewRecord) -> None:
-        topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
+        topic = self._context.admin.get_cached(record.topic) or await self._context.admin.find(record.topic)
         size = validation.compute_size_bytes(record.key, record.value, record.headers)
         if size > topic.record_bytes_max:
-            topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
+            topic = await self._context.admin.refresh(record.topic)  # its limit may have been raised meanwhile
         producer.check_size(record.topic, size, topic.record_bytes_max)
 
     async def _deliver(self, topic: str, partitions: Collection[int], data: bytes) -> None:
-        deadline_s = self._clock.monotonic() + self._settings.publish_timeout_s
+        deadline_s = self._context.clock.monotonic() + self._context.settings.publish_timeout_s
         remaining = {TopicPartition(topic, index) for index in partitions}
         failures = 0
         while True:
@@ -185,12 +183,12 @@ class Outbox:
             if not remaining:
                 return
             problem = await self._brokers.open(remaining)
-            if self._clock.monotonic() >= deadline_s:
+            if self._context.clock.monotonic() >= deadline_s:
                 reason = problem or "the broker did not store them"
-                raise connection.unavailable_error(self._bootstrap, f"storing records in {topic}", reason)
+                raise connection.unavailable_error(self._context.bootstrap, f"storing records in {topic}", reason)
             if problem or leaderless != remaining:
                 failures += 1
-                await self._clock.sleep(aiokafka_internals.BROKER_BACKOFF.compute_delay_s(failures))
+                await self._context.clock.sleep(aiokafka_internals.BROKER_BACKOFF.compute_delay_s(failures))
 
     async def _produce(self, partitions: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
         """Sends the record batch `data` to the leaders of `partitions`.
@@ -202,7 +200,7 @@ class Outbox:
             leader = self._brokers.get_connection(partition)
             assert leader is not None
             partitions_by_leader.setdefault(leader, []).append(partition)
-        timeout_ms = int(self._settings.request_timeout_s * 1000)
+        timeout_ms = int(self._context.settings.request_timeout_s * 1000)
         responses = []
         for leader, own in partitions_by_leader.items():
             with contextlib.suppress(*CONNECTION_ERRORS):
@@ -221,11 +219,11 @@ class Outbox:
         """Handles the Kafka error `code` of a rejected write. Raises an error unless a retry may help."""
         error = error_codes.get_class(code)
         if code == _UNKNOWN:
-            await self._admin.refresh(partition.topic)  # brokers learn of a new topic one after another
+            await self._context.admin.refresh(partition.topic)  # brokers learn of a new topic one after another
         elif code in _TOO_LARGE:
             raise RecordTooLargeError(f"the broker rejected a record for {partition.topic!r} as too large")
         elif not error.retriable:
-            raise connection.to_bus_error(self._bootstrap, f"storing a record in {partition.topic}", error())
+            raise connection.to_bus_error(self._context.bootstrap, f"storing a record in {partition.topic}", error())
 
     # Implementation of `send`.
 
@@ -241,11 +239,11 @@ class Outbox:
         if leader is None:
             self._schedule_resend()
             return
-        batch = RecordBatch(self._settings.batch_bytes)
-        batch.add([record], clocks.now_ms(self._clock))
+        batch = RecordBatch(self._context.settings.batch_bytes)
+        batch.add([record], clocks.now_ms(self._context.clock))
         with contextlib.suppress(kafka.KafkaConnectionError):  # the end of the connection causes a resend
             leader.write(ProduceRequest({partition: batch.build()}, acks=0, timeout_ms=0))
-        self._sent_at = self._clock.monotonic()
+        self._sent_at = self._context.clock.monotonic()
 
     def _schedule_resend(self) -> None:
         if self._last_sent is not None and (self._resend_task is None or self._resend_task.done()):
@@ -253,15 +251,15 @@ class Outbox:
 
     async def _reconnect_and_resend(self) -> None:
         """Reconnects to the partition's leader, and sends the most recent record again. Retries with backoff."""
-        if self._clock.monotonic() - self._sent_at > REJECTION_WINDOW_S:
+        if self._context.clock.monotonic() - self._sent_at > REJECTION_WINDOW_S:
             self._resend_count = 0
-        backoff = Backoff(self._settings.retry_backoff_ms / 1000, RESEND_DELAY_MAX_S)
+        backoff = Backoff(self._context.settings.retry_backoff_ms / 1000, RESEND_DELAY_MAX_S)
         while self._last_sent is not None:
             record = self._last_sent
             assert record.partition is not None
             partition = TopicPartition(record.topic, record.partition)
             if self._resend_count:
-                await self._clock.sleep(backoff.compute_delay_s(self._resend_count))
+                await self._context.clock.sleep(backoff.compute_delay_s(self._resend_count))
             self._resend_count += 1
             self._brokers.forget(partition)
             reason = await self._brokers.open([partition])
@@ -282,40 +280,26 @@ class KafkaChannel:
     It sends one fetch at a time directly to the partition's leader, which responds as soon as there is a record.
     """
 
-    def __init__(
-        self,
-        bootstrap: str,
-        partition: TopicPartition,
-        offset: int | None,
-        *,
-        admin: admin.TopicAdmin,
-        reader: offsets.OffsetReader,
-        clock: clocks.Clock,
-        settings: KafkaSettings,
-    ) -> None:
-        self._bootstrap = bootstrap
+    def __init__(self, context: ClientContext, partition: TopicPartition, offset: int | None) -> None:
+        self._context = context
         self._partition = partition
         self._start_offset = offset
         self._offset = 0
         self._record_bytes = 0.0
         """Average stored size of the last records, including overhead."""
-        self._reader = reader
-        self._clock = clock
-        self._settings = settings
-        self._admin = admin
-        self._brokers = LeaderConnections(admin, settings)
-        self._epochs = leader_epochs.EpochTracker(admin, clock)
-        self._outbox = Outbox(bootstrap, admin, clock, settings)
+        self._brokers = LeaderConnections(context.admin, context.settings)
+        self._epochs = leader_epochs.EpochTracker(context.admin, context.clock)
+        self._outbox = Outbox(context)
 
     async def __aenter__(self) -> Self:
-        self._admin.connector.check_apis(api_versions.CHANNEL)
-        await self._admin.check(self._partition)
-        versions = await self._admin.fetch_versions([self._partition.topic])
+        self._context.admin.connector.check_apis(api_versions.CHANNEL)
+        await self._context.admin.check(self._partition)
+        versions = await self._context.admin.fetch_versions([self._partition.topic])
         if log := positions.get_log_version(versions, self._partition):
             self._epochs.logs[self._partition] = log
         self._epochs.unconfirmed.add(self._partition)
         self._offset = (
-            (await self._reader.fetch_ranges([self._partition]))[self._partition].end
+            (await self._context.reader.fetch_ranges([self._partition]))[self._partition].end
             if self._start_offset is None
             else self._start_offset
         )
@@ -334,17 +318,17 @@ class KafkaChannel:
         self._outbox.send(record)
 
     async def receive(self, *, wait_s: float, count: int = 1) -> list[Record]:
-        deadline_s = self._clock.monotonic() + wait_s
+        deadline_s = self._context.clock.monotonic() + wait_s
         remaining_s = wait_s
         while True:
             records = await self._fetch(remaining_s, count)
             if records:
                 return records
-            remaining_s = deadline_s - self._clock.monotonic()
+            remaining_s = deadline_s - self._context.clock.monotonic()
             if remaining_s <= 0:
                 return []
             if records is None:
-                await self._clock.sleep(min(remaining_s, self._settings.retry_backoff_ms / 1000))
+                await self._context.clock.sleep(min(remaining_s, self._context.settings.retry_backoff_ms / 1000))
 
     async def _fetch(self, wait_s: float, count: int) -> list[Record] | None:
         """Sends one fetch request to the partition's leader, and returns the records. None if no usable response came.
@@ -359,9 +343,9 @@ class KafkaChannel:
                 return None
         request = FetchRequest(
             {self._partition: FetchPosition(self._offset, self._epochs.get_epoch(self._partition))},
-            wait_ms=int(min(wait_s, self._settings.request_timeout_s / 3) * 1000),
-            bytes_max=self._settings.fetch_partition_bytes,
-            partition_bytes_max=self._settings.fetch_partition_bytes,
+            wait_ms=int(min(wait_s, self._context.settings.request_timeout_s / 3) * 1000),
+            bytes_max=self._context.settings.fetch_partition_bytes,
+            partition_bytes_max=self._context.settings.fetch_partition_bytes,
             bytes_min=max(1, int((count - 0.5) * self._record_bytes)) if count > 1 else 1,
             is_read_committed=False,
         )
@@ -392,12 +376,12 @@ class KafkaChannel:
         elif code == kafka.OffsetOutOfRangeError.errno:
             if await self._follow_change():
                 return
-            self._offset = (await self._reader.fetch_ranges([self._partition]))[self._partition].start
+            self._offset = (await self._context.reader.fetch_ranges([self._partition]))[self._partition].start
         elif error.retriable:
             self._brokers.forget(self._partition)
         else:
             operation = f"reading {self._partition.topic}:{self._partition.partition}"
-            raise connection.to_bus_error(self._bootstrap, operation, error())
+            raise connection.to_bus_error(self._context.bootstrap, operation, error())
 
     async def _follow_change(self) -> bool:
         """Continues in the partition's current log, where it diverges. Returns whether the log has changed."""

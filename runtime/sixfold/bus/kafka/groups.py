@@ -13,7 +13,7 @@ from sixfold.bus.base import TopicPartition
 from sixfold.bus.kafka import offset_reset
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin
 from sixfold.bus.kafka.client import aiokafka_internals, error_codes
-from sixfold.bus.kafka.transactions import ClientContext
+from sixfold.bus.kafka.context import ClientContext
 
 
 class _SavedTopic(msgspec.Struct, frozen=True, array_like=True):

@@ -16,8 +16,8 @@ from sixfold.bus.base import FencedError, State, TopicPartition
 from sixfold.bus.kafka import positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog
-from sixfold.bus.kafka.transactions import ClientContext
 
 POLL_INTERVAL_S = 0.005
 

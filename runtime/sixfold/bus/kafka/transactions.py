@@ -16,7 +16,6 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
@@ -25,7 +24,6 @@ from aiokafka.structs import OffsetAndMetadata
 from sixfold import clock as clocks
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import (
-    Bus,
     BusError,
     BusUnavailableError,
     EncodedRecord,
@@ -37,14 +35,14 @@ from sixfold.bus.base import (
     State,
     TopicPartition,
 )
-from sixfold.bus.kafka import leader_epochs, offsets, positions, producer, rebalance, start_positions
+from sixfold.bus.kafka import leader_epochs, positions, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing, topic_versions
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.transaction_timeout import TransactionTimeout
-from sixfold.bus.kafka.long_polling import SharedFetcher
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.state import changelog, tables
 
@@ -332,24 +330,6 @@ async def _gather_all[T](coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T
 # before and not delayed.
 
 
-class ClientContext(NamedTuple):
-    """Objects that the bus shares with its consumers."""
-
-    bus: Bus
-    bootstrap: str
-    clock: clocks.Clock
-    settings: KafkaSettings
-    admin: TopicAdmin
-    publisher: producer.KafkaProducer
-    reader: offsets.OffsetReader
-    data_dir: Path
-    fetch_tuner: connection.FetchTuner
-    watcher: rebalance.TopicWatcher
-    shared_fetcher: SharedFetcher
-    session_timeouts_s: dict[str, float]
-    """By group: replaces the timeout of `settings`; see `session_timeout.py`."""
-
-
 class _UnfinishedCommit(NamedTuple):
     """A commit whose offsets are not stored yet. Its retry skips the rows that are."""
 
@@ -399,16 +379,7 @@ class CommitCoordinator:
         self._unfinished: _UnfinishedCommit | None = None
         self.sending_count = 0
         """Number of commits that are sending records. They fail by themselves if they make no progress."""
-        self.tables = tables.Tables(
-            group,
-            context.bus,
-            context.admin,
-            context.reader,
-            context.clock,
-            context.settings,
-            context.data_dir,
-            context.watcher,
-        )
+        self.tables = tables.Tables(context, group)
 
     def begin_takeover(self) -> None:
         """Forgets the previous assignment. Call it before the first `take_over` of a new one."""

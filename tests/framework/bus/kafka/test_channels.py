@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -95,7 +95,7 @@ async def test_the_last_record_is_resent_with_backoff_while_the_broker_is_unavai
 
     attempts = iter(range(7, -1, -1))
     clock = SimpleNamespace(monotonic=lambda: 3600.0, sleep=mock.AsyncMock())
-    outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
+    outbox = channel.Outbox(mock.Mock(clock=clock, settings=KafkaSettings()))
     outbox._last_sent = NewRecord("t", b"1", partition=0)
     with mock.patch.multiple(outbox._brokers, open=reject, forget=lambda _: None, get_connection=lambda _: None):
         await outbox._reconnect_and_resend()
@@ -104,7 +104,7 @@ async def test_the_last_record_is_resent_with_backoff_while_the_broker_is_unavai
 
 async def test_a_store_pauses_while_its_leader_is_unreachable() -> None:
     clock = SimpleNamespace(monotonic=iter([0.0, 1.0, 2.0, 3600.0]).__next__, sleep=mock.AsyncMock())
-    outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
+    outbox = channel.Outbox(mock.Mock(clock=clock, settings=KafkaSettings()))
     with mock.patch.object(outbox._brokers, "open", return_value="rejected"), pytest.raises(BusUnavailableError):
         await outbox._deliver("t", [0], b"")
     assert clock.sleep.await_count == 2
@@ -156,7 +156,7 @@ LOG = positions.LogVersion("0" * 8, "0" * 16, 0)
 
 def create_coordinator(directory: Path) -> CommitCoordinator:
     """Its group has no tables."""
-    context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock()).build_context()
+    context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock()).context
     coordinator = CommitCoordinator(context, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
     coordinator.tables = mock.Mock(
         list_changelogs=mock.AsyncMock(return_value={}),

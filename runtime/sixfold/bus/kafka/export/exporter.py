@@ -74,7 +74,7 @@ class KafkaExporter:
     """
 
     def __init__(self, bus: KafkaBus, without: Sequence[str]) -> None:
-        self._context = bus.build_context()
+        self._context = bus.context
         self._without = re.compile("|".join(without))
         self._versions: dict[str, topic_versions.TopicVersion] = {}
         self._left_out: list[str] = []

@@ -39,8 +39,8 @@ from sixfold.bus.kafka import admin, offset_reset, offsets, positions
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client import connection, pacing
 from sixfold.bus.kafka.client.sender import Append, Sender
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog
-from sixfold.bus.kafka.transactions import ClientContext
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 
@@ -126,7 +126,7 @@ class KafkaImporter:
 
     async def _load(self, progress: Callable[[str], None]) -> None:
         async with self._open_bus() as bus:
-            context = bus.build_context()
+            context = bus.context
             progress("the topics on Kafka")
             journal = self._read_journal()
             specs = await self._create_topics(bus, context, journal)
@@ -279,7 +279,7 @@ async def _is_cleanup_fixed(bus: KafkaBus, spec: TopicSpec, cleanup: Cleanup, jo
     """
     is_missing = not await bus.count_partitions([spec.name])
     if is_missing:
-        await bus.build_context().admin.create([spec], journal.prepared_settings)
+        await bus.context.admin.create([spec], journal.prepared_settings)
     try:
         for policy in (Cleanup.DELETE, cleanup):
             await bus.validate_topic(msgspec.structs.replace(spec, cleanup=policy))

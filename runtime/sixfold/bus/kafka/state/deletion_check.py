@@ -8,13 +8,14 @@ from collections.abc import Collection
 from sixfold.bus import changelog_topics, reader
 from sixfold.bus.base import Bus, BusRejectedError, TopicPartition
 from sixfold.bus.kafka import positions, start_positions, transactions
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog
 
 TAIL_OFFSETS = 10
 """A changelog's last commit usually ends among these."""
 
 
-async def check_table(context: transactions.ClientContext, group: str, table: str, declared: Collection[str]) -> None:
+async def check_table(context: ClientContext, group: str, table: str, declared: Collection[str]) -> None:
     """Implements `Bus.check_table`. Only tables without any commit can be blamed, because the group may be running."""
     committed = await context.admin.committed(group)
     if not committed:

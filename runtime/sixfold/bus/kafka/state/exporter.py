@@ -24,6 +24,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.kafka import leader_epochs, positions, start_positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog
 
 PASSES_MAX = 50
@@ -82,7 +83,7 @@ class _Changelog:
 class KafkaStateExporter:
     """Implements `StateExporter`."""
 
-    def __init__(self, context: transactions.ClientContext, group: str, tables: Collection[str]) -> None:
+    def __init__(self, context: ClientContext, group: str, tables: Collection[str]) -> None:
         self._context = context
         self._group = group
         self._tables = {changelog_topics.format_topic_name(group, table): table for table in tables}

@@ -10,12 +10,11 @@ import contextlib
 import functools
 import itertools
 import math
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from collections.abc import AsyncIterator
 from typing import NamedTuple
 
-from sixfold import clock as clocks
-from sixfold.bus.base import Bus, BusUnavailableError, TopicPartition
+from sixfold.bus.base import BusUnavailableError, TopicPartition
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import restore, store
 from sixfold.concurrency.single_flight import SingleFlightLock
 
@@ -38,17 +37,9 @@ _NEVER = _Moment(0, -math.inf)
 class ReaderReplicas:
     """The local replicas from which one bus reads the tables of any group."""
 
-    def __init__(
-        self,
-        bus: Bus,
-        clock: clocks.Clock,
-        data_dir: Path,
-        create_restorer: Callable[[str, store.StateStore], restore.Restorer],
-    ) -> None:
-        self._store = store.StateStore(data_dir, FILE_PREFIX, clock)
-        self._bus = bus
-        self._clock = clock
-        self._create_restorer = create_restorer
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self._store = store.StateStore(context.data_dir, FILE_PREFIX, context.clock)
         self._locks: dict[TopicPartition, SingleFlightLock] = collections.defaultdict(
             lambda: SingleFlightLock(BusUnavailableError)
         )
@@ -92,7 +83,7 @@ class ReaderReplicas:
             updated = self._updated.get(log, _NEVER)
             is_current = updated.sequence > requested or (as_of_s is not None and updated.monotonic_s > as_of_s)
             if not is_current:
-                started = _Moment(next(self._sequence), self._clock.monotonic())
+                started = _Moment(next(self._sequence), self._context.clock.monotonic())
                 await self._update(group, log, losses)
                 self._updated[log] = started
             yield
@@ -100,10 +91,10 @@ class ReaderReplicas:
 
     async def _update(self, group: str, log: TopicPartition, losses: int) -> None:
         await self._wait_for_transaction(log)
-        restorer = self._create_restorer(group, self._store)
+        restorer = restore.Restorer(self._context, group, self._store)
         ranges = await restorer.plan_ranges([log], {})
         # A reader runs in a user's script, where the log would go to standard output.
-        progress = restore.RestoreProgress(self._clock, group, is_logged=False)
+        progress = restore.RestoreProgress(self._context.clock, group, is_logged=False)
         try:
             await restorer.read(ranges, progress)
         finally:
@@ -119,10 +110,12 @@ class ReaderReplicas:
 
     async def _wait_for_transaction(self, log: TopicPartition) -> None:
         """Waits until the written rows are readable. Kafka acknowledges a commit before it writes the marker."""
-        written = (await self._bus.written_offsets([log]))[log].end
-        deadline_s = self._clock.monotonic() + TRANSACTION_WAIT_S
-        while (readable := (await self._bus.offsets(log)).end) < written and readable != self._abandoned.get(log):
-            if self._clock.monotonic() >= deadline_s:
+        written = (await self._context.bus.written_offsets([log]))[log].end
+        deadline_s = self._context.clock.monotonic() + TRANSACTION_WAIT_S
+        while (readable := (await self._context.bus.offsets(log)).end) < written and readable != self._abandoned.get(
+            log
+        ):
+            if self._context.clock.monotonic() >= deadline_s:
                 self._abandoned[log] = readable
                 return
-            await self._clock.sleep(_POLL_INTERVAL_S)
+            await self._context.clock.sleep(_POLL_INTERVAL_S)

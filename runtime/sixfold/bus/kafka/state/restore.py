@@ -16,10 +16,10 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics
-from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FatalBusError, Offsets, Record, TopicPartition
-from sixfold.bus.kafka import admin, leader_epochs, offsets, positions
+from sixfold.bus.base import BusUnavailableError, Consumer, FatalBusError, Offsets, Record, TopicPartition
+from sixfold.bus.kafka import leader_epochs, offsets, positions
 from sixfold.bus.kafka.client import aiokafka_internals, topic_versions
-from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog, lost_rows, store
 from sixfold.bus.reader import read_to_end
 
@@ -130,22 +130,9 @@ class RestoreProgress:
 class Restorer:
     """Restores the state tables of `group`: copies their changelog topics into `state_store`, the replicas on local disk."""
 
-    def __init__(
-        self,
-        group: str,
-        bus: Bus,
-        admin: admin.TopicAdmin,
-        reader: offsets.OffsetReader,
-        clock: clocks.Clock,
-        settings: KafkaSettings,
-        state_store: store.StateStore,
-    ) -> None:
+    def __init__(self, context: ClientContext, group: str, state_store: store.StateStore) -> None:
+        self._context = context
         self._group = group
-        self._bus = bus
-        self._admin = admin
-        self._reader = reader
-        self._clock = clock
-        self._settings = settings
         self._store = state_store
         self.table_names: Collection[str] | None = None
         """All tables that the group can have. Without them, all topics of the cluster must be searched."""
@@ -157,7 +144,7 @@ class Restorer:
         if self.table_names is not None:
             names = [changelog_topics.format_topic_name(self._group, table) for table in self.table_names]
         # A function has no ACLs for internal tables that it does not use. Its start has checked the others.
-        for name, entry in (await self._admin.describe(names, skip_denied=True)).items():
+        for name, entry in (await self._context.admin.describe(names, skip_denied=True)).items():
             table = changelog_topics.parse_table_name(self._group, name)
             if table is not None:
                 tables.update({TopicPartition(name, index): table for index in range(len(entry["partitions"]))})
@@ -174,21 +161,21 @@ class Restorer:
         """
         if not logs:
             return {}
-        now_ms = clocks.now_ms(self._clock)  # read before the ends, so that later deletions have a later time
+        now_ms = clocks.now_ms(self._context.clock)  # read before the ends, so that later deletions have a later time
         versions = await self._validate_replicas(logs)
-        deadline_s = self._clock.monotonic() + self._settings.leader_timeout_s
+        deadline_s = self._context.clock.monotonic() + self._context.settings.leader_timeout_s
         while True:
-            ranges = await self._reader.fetch_ranges(logs)
+            ranges = await self._context.reader.fetch_ranges(logs)
             if not (behind := [log for log, offset in written.items() if ranges[log].end <= offset]):
                 break
-            if self._clock.monotonic() >= deadline_s:
+            if self._context.clock.monotonic() >= deadline_s:
                 raise BusUnavailableError(
                     f"a broker still reports an old end of {behind[0]}; check that it is in sync, and that "
                     "`kafka-transactions.sh find-hanging` finds nothing there"
                 )
-            client = await self._reader.get_client()
+            client = await self._context.reader.get_client()
             aiokafka_internals.get_network_client(client).force_metadata_update()
-            await self._clock.sleep(END_RETRY_DELAY_S)
+            await self._context.clock.sleep(END_RETRY_DELAY_S)
         for log, (start, _) in ranges.items():
             if start and not changelog_topics.is_truncation_accepted(log.topic):  # compaction does not move the start
                 raise FatalBusError(
@@ -211,22 +198,24 @@ class Restorer:
         An administrator may have set `delete.retention.ms` lower than Sixfold does. That matters only for a replica
         that is behind, so no request is sent if there is none.
         """
-        default_ms = self._settings.delete_retention_ms
+        default_ms = self._context.settings.delete_retention_ms
         behind = {
             log.topic
             for log, (_, end) in ranges.items()
             if (checkpoint := self._store.find(*log)) is not None and checkpoint.next_offset < end
         }
         lifetimes_ms = {log.topic: default_ms for log in ranges}
-        for name, settings in (await self._admin.describe_configs(sorted(behind), [_TOMBSTONE_SETTING])).items():
+        for name, settings in (
+            await self._context.admin.describe_configs(sorted(behind), [_TOMBSTONE_SETTING])
+        ).items():
             lifetimes_ms[name] = min(default_ms, int(settings.get(_TOMBSTONE_SETTING, default_ms)))
         return lifetimes_ms
 
     async def _validate_replicas(self, logs: Collection[TopicPartition]) -> dict[str, topic_versions.TopicVersion]:
         """Discards the replicas that have records which their changelog has lost. Returns the changelogs' versions."""
-        deadline_s = self._clock.monotonic() + self._settings.leader_timeout_s
+        deadline_s = self._context.clock.monotonic() + self._context.settings.leader_timeout_s
         while True:
-            versions = await self._admin.fetch_versions({log.topic for log in logs})
+            versions = await self._context.admin.fetch_versions({log.topic for log in logs})
             outdated: dict[TopicPartition, positions.LogVersion] = {}
             for log in logs:
                 checkpoint = self._store.find(*log)
@@ -242,7 +231,7 @@ class Restorer:
                     outdated[log] = current._replace(leader_epoch=checkpoint.leader_epoch)
                 else:
                     self._store.drop(*log)
-            changes = await leader_epochs.find_changes(self._admin, outdated, versions)
+            changes = await leader_epochs.find_changes(self._context.admin, outdated, versions)
             for log, change in changes.items():
                 checkpoint = self._store.find(*log)
                 if checkpoint is not None and checkpoint.next_offset <= change.common_end:
@@ -251,9 +240,9 @@ class Restorer:
                     await self._save_and_drop(log)
             if not (unanswered := outdated.keys() - changes.keys()):
                 return versions
-            if self._clock.monotonic() >= deadline_s:
+            if self._context.clock.monotonic() >= deadline_s:
                 raise BusUnavailableError(f"{min(unanswered)} has no leader that responds; check the brokers")
-            await self._clock.sleep(offsets.RETRY_DELAY_S)
+            await self._context.clock.sleep(offsets.RETRY_DELAY_S)
 
     async def _save_and_drop(self, log: TopicPartition) -> None:
         """Discards a replica that may be ahead of its changelog. Saves it, unless the changelog has its last commit."""
@@ -269,7 +258,7 @@ class Restorer:
         transaction marker may have reached the next leader.
         """
         progress_row = self._store.get_partition(*log).get(changelog.PROGRESS_KEY)
-        written = (await self._reader.fetch_written_ranges([log]))[log]
+        written = (await self._context.reader.fetch_written_ranges([log]))[log]
         start = max(0, checkpoint.next_offset - BATCH_ROWS)
         end = min(written.end, checkpoint.next_offset)
         has_lost_first_rows = written.start > 0
@@ -277,10 +266,12 @@ class Restorer:
             return False
 
         is_found = False
-        async with self._bus.assign([log]) as reader:
+        async with self._context.bus.assign([log]) as reader:
             await reader.seek(log, start)
             with contextlib.suppress(BusUnavailableError):  # a transaction whose marker was lost never ends
-                async for records in read_to_end(reader, {log: end}, stalled_s=self._settings.request_timeout_s):
+                async for records in read_to_end(
+                    reader, {log: end}, stalled_s=self._context.settings.request_timeout_s
+                ):
                     rows = [(record.key, record.value) for record in records]
                     is_found |= (changelog.PROGRESS_KEY, progress_row) in rows
         return is_found
@@ -320,7 +311,7 @@ class Restorer:
         pending = {log: span for log, span in spans.items() if span.start < span.end}
         if not pending:
             return
-        async with self._bus.assign(list(pending)) as reader:
+        async with self._context.bus.assign(list(pending)) as reader:
             progress.reader = reader
             await self._copy(reader, pending, progress)
 
@@ -328,9 +319,9 @@ class Restorer:
         for log, span in spans.items():
             await reader.seek(log, span.start)
         until = {log: span.end for log, span in spans.items()}
-        stalled_s = self._settings.request_timeout_s
+        stalled_s = self._context.settings.request_timeout_s
         async for records in read_to_end(reader, until, records_max=BATCH_ROWS, stalled_s=stalled_s):
-            started_s = self._clock.monotonic()
+            started_s = self._context.clock.monotonic()
             log = TopicPartition(records[0].topic, records[0].partition)
             self._apply_records(log, spans[log], reader, records)
             progress.remaining.update(
@@ -338,7 +329,7 @@ class Restorer:
             )
             progress.add_rows(sum(record.key != changelog.PROGRESS_KEY for record in records))
             if progress.pause_factor:
-                await self._clock.sleep(progress.pause_factor * (self._clock.monotonic() - started_s))
+                await self._context.clock.sleep(progress.pause_factor * (self._context.clock.monotonic() - started_s))
         for log, span in spans.items():  # including offsets without rows
             progress.remaining[log] = 0
             checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.as_of_ms, span.leader_epoch)
@@ -397,11 +388,10 @@ STANDBY_PAUSE_FACTOR = 4.0
 class Standby:
     """Keeps local replicas of the state tables that other group members own, so that a takeover is fast."""
 
-    def __init__(self, group: str, restorer: Restorer, clock: clocks.Clock, settings: KafkaSettings) -> None:
+    def __init__(self, context: ClientContext, group: str, restorer: Restorer) -> None:
+        self._context = context
         self._group = group
         self._restorer = restorer
-        self._clock = clock
-        self._settings = settings
         self._task: asyncio.Task[None] | None = None
         self._remaining: dict[TopicPartition, int] | None = None
 
@@ -440,12 +430,14 @@ class Standby:
                         group=self._group,
                         reason=last_error,
                     )
-            await self._clock.sleep(self._settings.standby_s)
+            await self._context.clock.sleep(self._context.settings.standby_s)
 
     async def _update_once(self, owned: frozenset[int]) -> None:
         logs = sorted(log for log in await self._restorer.list_changelogs() if log.partition not in owned)
         spans = await self._restorer.plan_ranges(logs, {})
-        progress = RestoreProgress(self._clock, self._group, subject="standby", pause_factor=STANDBY_PAUSE_FACTOR)
+        progress = RestoreProgress(
+            self._context.clock, self._group, subject="standby", pause_factor=STANDBY_PAUSE_FACTOR
+        )
         progress.remaining = self._remaining = {log: max(0, span.end - span.start) for log, span in spans.items()}
         for first in range(0, len(logs), CONCURRENT_LOGS_MAX):
             await self._restorer.read({log: spans[log] for log in logs[first : first + CONCURRENT_LOGS_MAX]}, progress)

@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
     ROW_BYTES_MAX,
-    Bus,
     BusUnavailableError,
     RecordTooLargeError,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin, offsets, rebalance
+from sixfold.bus.kafka import admin
 from sixfold.bus.kafka.client import connection, topic_versions
-from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import changelog, store
 from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
 
@@ -41,30 +39,16 @@ class Tables:
     Restores them from their changelog topics into local replicas, and keeps these up to date after each commit.
     """
 
-    def __init__(
-        self,
-        group: str,
-        bus: Bus,
-        admin: admin.TopicAdmin,
-        reader: offsets.OffsetReader,
-        clock: clocks.Clock,
-        settings: KafkaSettings,
-        data_dir: Path,
-        watcher: rebalance.TopicWatcher,
-    ) -> None:
+    def __init__(self, context: ClientContext, group: str) -> None:
+        self._context = context
         self._group = group
-        self._admin = admin
-        self._reader = reader
-        self._clock = clock
-        self._settings = settings
-        self._store = store.StateStore(data_dir, changelog_topics.format_group_prefix(group), clock)
-        self.restorer = Restorer(group, bus, admin, reader, clock, settings, self._store)
-        self.cleaner = ReplicaCleaner(self._store, self.restorer, clock, settings.unowned_replica_s)
+        self._store = store.StateStore(context.data_dir, changelog_topics.format_group_prefix(group), context.clock)
+        self.restorer = Restorer(context, group, self._store)
+        self.cleaner = ReplicaCleaner(self._store, self.restorer, context.clock, context.settings.unowned_replica_s)
         self._replicas: dict[tuple[str, int], _OwnedReplica] = {}
         self._losses = 0
         self._progress: dict[int, dict[str, changelog.Progress]] = {}
         self._known_progress: dict[int, changelog.Progress] = {}
-        self._watcher = watcher
         self._versions: Mapping[str, topic_versions.TopicVersion] = {}
         """Recent leader epochs. With an outdated one, a replica would be rebuilt after each election."""
         self._restores: list[RestoreProgress] = []
@@ -76,7 +60,7 @@ class Tables:
 
     def close(self) -> None:
         """Closes the file that holds the local replicas of the state tables."""
-        self._watcher.remove(self._on_topic_versions)
+        self._context.watcher.remove(self._on_topic_versions)
         self._store.close()
 
     def _on_topic_versions(self, versions: Mapping[str, topic_versions.TopicVersion]) -> None:
@@ -152,7 +136,7 @@ class Tables:
             self._get_readable(write.table, index)
             replica = self._replicas[write.table, index]
             # The transaction's marker follows, because no other producer writes to this partition.
-            now_ms = clocks.now_ms(self._clock)
+            now_ms = clocks.now_ms(self._context.clock)
             checkpoint = store.Checkpoint(replica.topic_id, last_offset + 2, now_ms, write.leader_epoch)
             self._store.store(replica.topic, index, checkpoint, write.rows)
             self._note_progress(write.table, index, write.rows[changelog.PROGRESS_KEY])
@@ -172,7 +156,7 @@ class Tables:
             needed[write.log.topic] = max(write.log.partition + 1, needed.get(write.log.topic, 0))
         await self._ensure_changelogs(needed, offsets)
         for write in writes:
-            limit = (await self._admin.find(write.log.topic)).record_bytes_max
+            limit = (await self._context.admin.find(write.log.topic)).record_bytes_max
             available_bytes = limit - validation.compute_size_bytes(None, None, ())
             # Usually a changelog accepts every row that a commit may contain, and that limit was already checked.
             size = (
@@ -188,25 +172,25 @@ class Tables:
                 )
 
     async def _ensure_changelogs(self, needed: Mapping[str, int], offsets: Mapping[TopicPartition, int]) -> None:
-        cached_topics = {name: self._admin.get_cached(name) for name in needed}
+        cached_topics = {name: self._context.admin.get_cached(name) for name in needed}
         undersized = sorted(
             name for name, topic in cached_topics.items() if topic is None or topic.partitions < needed[name]
         )
         if not undersized:
             return
         inputs = {partition.topic for partition in offsets}
-        descriptions = await self._admin.describe([*undersized, *inputs])
+        descriptions = await self._context.admin.describe([*undersized, *inputs])
         for name in inputs - descriptions.keys():
             raise connection.unknown_topic_error(name)
         count = max(len(descriptions[name]["partitions"]) for name in inputs)
         for name in undersized:
             spec = changelog_topics.build_topic_spec(name, count)
             if name not in descriptions:
-                await self._admin.create([spec])
+                await self._context.admin.create([spec])
             elif len(descriptions[name]["partitions"]) < needed[name]:
-                await admin.alter(self._admin, spec, self._settings)
-            self._admin.forget(name)
-            await self._admin.find(name)
+                await admin.alter(self._context.admin, spec, self._context.settings)
+            self._context.admin.forget(name)
+            await self._context.admin.find(name)
 
     async def list_changelogs(self, numbers: Collection[int]) -> Logs:
         """Returns the group's changelog partitions whose number is in `numbers`, each with its table's name."""
@@ -220,7 +204,7 @@ class Tables:
         if not logs:
             return numbers
         missing = dict.fromkeys(numbers, 0)
-        for log, (_, end) in (await self._reader.fetch_written_ranges(logs)).items():
+        for log, (_, end) in (await self._context.reader.fetch_written_ranges(logs)).items():
             checkpoint = self._store.find(*log)
             missing[log.partition] += max(0, end - (checkpoint.next_offset if checkpoint else 0))
         ordered = sorted(numbers, key=missing.__getitem__)
@@ -243,7 +227,7 @@ class Tables:
         offsets above these offsets.
         """
         spans = await self.restorer.plan_ranges(logs, written)
-        progress = RestoreProgress(self._clock, self._group)
+        progress = RestoreProgress(self._context.clock, self._group)
         self._restores.append(progress)
         try:
             await self.restorer.read(spans, progress)
@@ -256,6 +240,8 @@ class Tables:
             )
             self._note_progress(table, log.partition, self._store.get_partition(*log).get(changelog.PROGRESS_KEY))
         if logs:
-            self._watcher.add(sorted({replica.topic for replica in self._replicas.values()}), self._on_topic_versions)
+            self._context.watcher.add(
+                sorted({replica.topic for replica in self._replicas.values()}), self._on_topic_versions
+            )
             await self.restorer.sweep()
         return progress.rows
