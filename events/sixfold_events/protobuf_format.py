@@ -212,7 +212,7 @@ def _encode_position(descriptor: Any) -> bytes:
 
 
 def _encode_path(path: list[int]) -> bytes:
-    return b"\0" if path == [0] else b"".join(map(_encode_varint, (len(path), *path)))
+    return b"\0" if path == [0] else b"".join(map(avro.encode_long, (len(path), *path)))
 
 
 def _list_other_forms(position: bytes) -> list[bytes]:
@@ -221,16 +221,6 @@ def _list_other_forms(position: bytes) -> list[bytes]:
         return [b"\2\0", b"\1\0"]
     is_top_level = len(position) == 2  # a depth of 2 without zigzag would look like a depth of 1
     return [bytes([1, position[1] // 2])] if is_top_level else []
-
-
-def _encode_varint(number: int) -> bytes:
-    """Encodes a non-negative integer as a zigzag varint of Protobuf."""
-    number *= 2
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    return bytes([*encoded, number])
 
 
 def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Converter]) -> Converter:

@@ -26,6 +26,7 @@ import msgspec
 
 from sixfold import base64url, errors
 from sixfold.bus.base import Bus, Record, TopicPartition
+from sixfold_events.avro import encode_varint
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
@@ -167,11 +168,11 @@ def encode(position: int, finished: Iterable[Range], parked: Iterable[ParkedSpan
     """
     spans = bytearray()
     for key_hash, first, end in _add_covering_spans(span for span in parked if max(span.first, position) < span.end):
-        spans += b"".join(map(_encode_leb128, (key_hash, max(first - position, 0), end - max(first, position))))
+        spans += b"".join(map(encode_varint, (key_hash, max(first - position, 0), end - max(first, position))))
     data = bytearray()
     last = position
     for start, end in finished:
-        pair = _encode_leb128(start - last) + _encode_leb128(end - start)
+        pair = encode_varint(start - last) + encode_varint(end - start)
         if len(spans) + len(data) + len(pair) > _BYTES_MAX:
             break
         data += pair
@@ -209,7 +210,7 @@ def _encode_counts(position: int, attempts: Mapping[int, int], bytes_max: int) -
     offsets = sorted(offset for offset in attempts if offset >= position)
     for (_, count), run in itertools.groupby(enumerate(offsets), lambda pair: (pair[1] - pair[0], attempts[pair[1]])):
         first, *rest = [offset for _, offset in run]
-        triple = _encode_leb128(first - last) + _encode_leb128(len(rest) + 1) + _encode_leb128(count)
+        triple = encode_varint(first - last) + encode_varint(len(rest) + 1) + encode_varint(count)
         if len(data) + len(triple) > bytes_max:
             break
         data += triple
@@ -362,15 +363,6 @@ def _decode_part(prefix: str, text: str, *, group: int) -> Sequence[int]:
         return ()
     numbers = _decode_leb128(data)
     return () if numbers is None or len(numbers) % group else numbers
-
-
-def _encode_leb128(value: int) -> bytes:
-    out = bytearray()
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
 
 
 def _decode_leb128(data: bytes) -> list[int] | None:

@@ -12,6 +12,8 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from sixfold_events import avro
+
 CACHED_NUMBERS = 8_192
 CACHED_LAYOUTS = 256
 NULL = b"\1"
@@ -25,13 +27,8 @@ class _Varints(dict[int, bytes]):
     """A number has seven bits in each byte, and its sign in the lowest bit."""
 
     def __missing__(self, number: int) -> bytes:
-        rest = 2 * number if number >= 0 else ~(2 * number)
-        data = bytearray()
-        while rest > 127:
-            data.append(rest & 127 | 128)
-            rest >>= 7
-        data.append(rest)
-        return self.setdefault(number, bytes(data)) if 0 <= number < CACHED_NUMBERS else bytes(data)
+        data = avro.encode_long(number)
+        return self.setdefault(number, data) if 0 <= number < CACHED_NUMBERS else data
 
 
 VARINTS = _Varints()

@@ -30,37 +30,23 @@ _LOWER = [bytes((number << 1 | 0x80,)) for number in range(64)]
 """First byte of an encoded number that has more bytes, by the lowest six bits of the number."""
 
 
-def _encode_varint(remaining: int) -> bytes:
-    """Encodes a non-negative number as a varint: seven bits per byte, the lowest bits first."""
-    data = bytearray()
-    while remaining > 0x7F:
-        data.append(remaining & 0x7F | 0x80)
-        remaining >>= 7
-    data.append(remaining)
-    return bytes(data)
-
-
-def _encode_long(number: int) -> bytes:
-    return _encode_varint(number << 1 if number >= 0 else (-number << 1) - 1)
-
-
-_encode_long_cached = functools.lru_cache(maxsize=64)(_encode_long)
+_encode_long_cached = functools.lru_cache(maxsize=64)(avro.encode_long)
 
 
 @functools.lru_cache(maxsize=16)
 def _encode_text_cached(text: str) -> bytes:
     data = text.encode()
-    return _encode_long(len(data)) + data
+    return avro.encode_long(len(data)) + data
 
 
 def _encode_array(count: int, block: bytes) -> bytes:
     """Builds an Avro array from `count` encoded items in `block`. It states its size, so that readers can skip it."""
-    return b"".join((_encode_long(-count), _encode_long(len(block)), block, _EMPTY)) if count else _EMPTY
+    return b"".join((avro.encode_long(-count), avro.encode_long(len(block)), block, _EMPTY)) if count else _EMPTY
 
 
 def _encode_bytes_array(items: Sequence[bytes]) -> bytes:
     """Encodes `items` as an Avro array of `bytes` or `string`."""
-    prefixes = {size: _encode_long(size) for size in set(map(len, items))}
+    prefixes = {size: avro.encode_long(size) for size in set(map(len, items))}
     prefixed = zip(map(prefixes.__getitem__, map(len, items)), items, strict=True)
     return _encode_array(len(items), b"".join(itertools.chain.from_iterable(prefixed)))
 
@@ -76,10 +62,10 @@ def _encode_long_array(numbers: Sequence[int]) -> bytes:
     number = numbers[0]
     last = numbers[-1]
     if number < 64 or last - number != len(numbers) - 1 or numbers != list(range(number, last + 1)):
-        return _encode_array(len(numbers), b"".join(map(_encode_long, numbers)))
+        return _encode_array(len(numbers), b"".join(map(avro.encode_long, numbers)))
     parts: list[bytes] = []
     while number <= last:
-        upper = _encode_varint(number >> 6)
+        upper = avro.encode_varint(number >> 6)
         end = min(last, number | 63)
         parts += upper.join(_LOWER[number & 63 : (end & 63) + 1]), upper
         number = end + 1
