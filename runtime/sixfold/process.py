@@ -312,6 +312,12 @@ class Resources:
         # One lock per opener, because an opener may need the resource of another opener.
         self._locks: dict[Any, SingleFlightLock] = {}
 
+    async def __aenter__(self) -> None:
+        """The block closes the resources at its end."""
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     @overload
     async def get[T](self, opener: Callable[[Process], Coroutine[Any, Any, T]]) -> T: ...
 

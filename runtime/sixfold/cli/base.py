@@ -256,11 +256,8 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
     monitor = liveness.LivenessMonitor(options.data_dir, options.bus_url, clocks.SystemClock())
     async with open_bus(options.bus_url, data_dir=options.data_dir) as bus:
         cli_process = Process(name="cli", data_dir=options.data_dir, registry=registry, bus=bus)
-        try:
-            async with monitor.watch():
-                yield cli_process
-        finally:
-            await cli_process.resources.close()
+        async with cli_process.resources, monitor.watch():
+            yield cli_process
 
 
 async def list_released(ctx: typer.Context) -> list[released.Application]:

@@ -166,10 +166,8 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
             yield process
         return
     process = Process(name="invoke", data_dir=settings.data_dir, registry=base.get_catalog(ctx).events_only.registry)
-    try:
+    async with process.resources:
         yield process
-    finally:
-        await process.resources.close()
 
 
 def _read(event: str) -> bytes:

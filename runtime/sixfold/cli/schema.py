@@ -116,10 +116,8 @@ async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.Sc
     process = Process(
         name="cli", data_dir=base.get_settings(ctx).data_dir, registry=base.get_catalog(ctx).events_only.registry
     )
-    try:
+    async with process.resources:
         return await resolver.get_schema_prefix(process, cls)
-    finally:
-        await process.resources.close()
 
 
 async def load_record_schema(process: Process, record: bus.Record) -> None:

@@ -80,11 +80,8 @@ async def open_client(spec: ClientSpec) -> AsyncIterator[Client]:
     formats.require_known_formats(data_dir)
     async with open_bus(bus_url, data_dir=data_dir) as bus:
         process = Process(name=f"client-of-{spec.name}", data_dir=data_dir, registry=spec.build_registry(), bus=bus)
-        try:
-            async with _open_process_client(process, spec) as client:
-                yield client
-        finally:
-            await process.resources.close()
+        async with process.resources, _open_process_client(process, spec) as client:
+            yield client
 
 
 @contextlib.asynccontextmanager

@@ -90,10 +90,8 @@ async def replay(
         clock = RecordClock()
         process = Process(name="replay", data_dir=Path(directory), registry=registry, clock=clock)
         process.resources.provide(encryption.open_encryptor, encryption.RedactingEncryptor(keys or encryption.NoKeys()))
-        try:
+        async with process.resources:
             return await _RecordingReplay(capture, function, process, clock).run()
-        finally:
-            await process.resources.close()
 
 
 def compute_snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotTiming]:
