@@ -328,7 +328,7 @@ class _PublishTracker:
         self._partitions: set[tuple[str, int]] = set()
         self._rows = output.JsonArrayPrinter() if as_json else None
 
-    def add(self, batch: RecordChunk, positions: Sequence[bus.Position]) -> None:
+    def add(self, batch: Sequence[tuple[int, bus.NewRecord]], positions: Sequence[bus.Position]) -> None:
         """Reports that the records of `batch` are stored at `positions`."""
         for (_, record), position in zip(batch, positions, strict=True):
             row = {**position._asdict(), "id": cloudevents.parse_attributes(record.headers).id}
@@ -377,8 +377,7 @@ async def _store(
     total = len(ahead[0])
     with Wait(f"publishing to {event_bus.url}", lambda: f"{tracker.count:,} of {total:,} events are stored"):
         while chunk := ahead.pop():
-            for start in range(0, len(chunk), BATCH_SIZE):
-                batch = chunk[start : start + BATCH_SIZE]
+            for batch in itertools.batched(chunk, BATCH_SIZE, strict=False):
                 try:
                     positions = await event_bus.publish([record for _, record in batch])
                 except bus.BusError as error:
@@ -392,7 +391,7 @@ async def _store(
             total += len(ahead[0])
 
 
-def _describe_failure(tracker: _PublishTracker, batch: RecordChunk, error: bus.BusError) -> str:
+def _describe_failure(tracker: _PublishTracker, batch: Sequence[tuple[int, bus.NewRecord]], error: bus.BusError) -> str:
     lines = f"{batch[0][0]} to {batch[-1][0]}"
     is_nothing_stored = isinstance(error, bus.RecordTooLargeError | bus.UnknownTopicError | bus.DiskFullError)
     outcome = f"lines {lines} were not" if is_nothing_stored else f"lines {lines} may be stored"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fnmatch
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated
 
@@ -235,8 +236,7 @@ async def _fetch_group_offsets(bus: Bus, topic: str) -> dict[str, dict[int, int]
     groups = await bus.groups()
     offsets: dict[str, dict[int, int]] = {}
     with Wait(f"reading the offsets of {len(groups):,} consumer groups"):
-        for first in range(0, len(groups), CONCURRENT_GROUPS_MAX):
-            batch = groups[first : first + CONCURRENT_GROUPS_MAX]
+        for batch in itertools.batched(groups, CONCURRENT_GROUPS_MAX, strict=False):
             offsets |= dict(zip(batch, await asyncio.gather(*map(fetch, batch)), strict=True))
     return {group: group_offsets for group, group_offsets in offsets.items() if group_offsets}
 

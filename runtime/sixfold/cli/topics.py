@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import itertools
 import math
 import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -141,10 +142,8 @@ async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
         waiting = collections.Counter[str]()
         for partition, records in (await event_bus.in_transaction(list(topics))).items():
             waiting[partition.topic] += records
-        names = sorted(topics)
         rows = []
-        for batch_start in range(0, len(names), _CONCURRENT_TOPICS_MAX):
-            batch = names[batch_start : batch_start + _CONCURRENT_TOPICS_MAX]
+        for batch in itertools.batched(sorted(topics), _CONCURRENT_TOPICS_MAX, strict=False):
             rows += await asyncio.gather(
                 *(_describe_topic(event_bus, topics[name], consumed, waiting[name]) for name in batch)
             )

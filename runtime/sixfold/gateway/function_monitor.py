@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable
 
 import msgspec
@@ -142,13 +143,8 @@ class FunctionMonitor:
             except errors.SixfoldError, TimeoutError:
                 lags.pop(name, None)  # the topic does not exist yet, or the bus became unavailable; report the others
 
-        for batch_start in range(0, len(functions), CONCURRENT_LAG_READS_MAX):
-            await asyncio.gather(
-                *(
-                    read(name, sources)
-                    for name, sources, _ in functions[batch_start : batch_start + CONCURRENT_LAG_READS_MAX]
-                )
-            )
+        for batch in itertools.batched(functions, CONCURRENT_LAG_READS_MAX, strict=False):
+            await asyncio.gather(*(read(name, sources) for name, sources, _ in batch))
         lags = {name: lags[name] for name in starts if name in lags}
         positions = {
             name: {
