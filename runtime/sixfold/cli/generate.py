@@ -216,7 +216,7 @@ def write_function(
     if file is not None:
         file.write_text(source)
     for warning in warnings:
-        output.errors.print(f"warning: {warning}", markup=False, highlight=False, soft_wrap=True)
+        output.print_note(f"warning: {warning}")
     if problem:
         advice = "write it to a file with --output, and correct it" if file is None else f"correct it in {file}"
         raise UsageError(f"the generated class cannot read {topic}: {problem}; {advice}")

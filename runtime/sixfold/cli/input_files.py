@@ -67,12 +67,7 @@ def read_unchecked_text(file: str) -> Iterator[Entry]:
         if encoding.endswith(("-le", "-be")):  # guessed from zero bytes, without a byte order mark
             raise text_files.EncodingError(name, 1)
         if not encoding.startswith("utf-8"):
-            output.errors.print(
-                f"note: {name} is converted from {encoding.upper()} to UTF-8; {advice}",
-                markup=False,
-                highlight=False,
-                soft_wrap=True,
-            )
+            output.print_note(f"note: {name} is converted from {encoding.upper()} to UTF-8; {advice}")
 
     try:
         yield from read_text(file, check)

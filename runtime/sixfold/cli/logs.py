@@ -78,7 +78,7 @@ def logs(
     lines = (
         [line for name, path in log_paths.items() for line in read_last_lines(name, path, count, keep)] if count else []
     )
-    _print(sorted(lines, key=_get_time)[-count:], as_json=as_json)
+    _print(sorted(lines, key=lambda line: line.at)[-count:], as_json=as_json)
     if follow:
         with Wait("waiting for new log lines; stop with Ctrl-C", is_endless=True):
             base.run(_follow(followers, select, keep, as_json=as_json))
@@ -167,10 +167,6 @@ def _build_filter(level: Level, function: str, since: str) -> LineFilter:
     return keep
 
 
-def _get_time(line: LogLine) -> str:
-    return line.at
-
-
 async def _follow(
     followers: dict[str, LogFollower],
     select: Callable[[], dict[str, Path]],
@@ -184,7 +180,7 @@ async def _follow(
             if name not in followers:
                 followers[name] = LogFollower(name, path, from_start=True)
         lines = [line for follower in followers.values() for line in follower.read() if keep(line)]
-        _print(sorted(lines, key=_get_time), as_json=as_json)
+        _print(sorted(lines, key=lambda line: line.at), as_json=as_json)
         await clock.sleep(POLL_INTERVAL_S)
 
 

@@ -456,9 +456,9 @@ def _call_and_report_errors(args: list[str], call: Callable[[], Any]) -> Any:
         if failure is not None:
             output.print_error(failure)
             sys.exit(output.to_exit_code(failure))
-        output.errors.print(f"error: {type(error).__name__}: {error}", markup=False, highlight=False, soft_wrap=True)
+        output.print_note(f"error: {type(error).__name__}: {error}")
         traceback_note = _write_traceback(error, args)
-        output.errors.print(f"Internal error. {traceback_note}.", markup=False, highlight=False, soft_wrap=True)
+        output.print_note(f"Internal error. {traceback_note}.")
         sys.exit(1)
 
 

@@ -225,6 +225,11 @@ def print_error(error: SixfoldError) -> None:
     errors.print(f"[bold red]error:[/bold red] {message}", highlight=False, soft_wrap=True)
 
 
+def print_note(text: str) -> None:
+    """Prints `text` to standard error as it is: without markup, colours or wrapping."""
+    errors.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
 def to_exit_code(error: SixfoldError) -> int:
     """2 for a UsageError, 1 for any other error."""
     return 2 if isinstance(error, UsageError) else 1
@@ -305,6 +310,16 @@ def print_json(data: Any) -> None:
     """Prints `data` as one line of JSON, without wrapping and colours."""
     sys.stdout.write(msgspec.json.encode(data).decode() + "\n")
     sys.stdout.flush()
+
+
+def format_json(value: object) -> str:
+    """Formats `value` as one line of JSON for people, with spaces."""
+    return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
+
+
+def shorten(text: str, chars_max: int = 200) -> str:
+    """Returns the beginning of `text`, with an ellipsis if there is more."""
+    return text if len(text) <= chars_max else f"{text[:chars_max]}…"
 
 
 # Long lists, printed while they are read: as one JSON array, or as several tables.

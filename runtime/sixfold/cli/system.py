@@ -422,7 +422,7 @@ def _add_embedded_registry(only: tuple[str, ...]) -> tuple[str, ...]:
 def _print_warnings(settings: plan.Settings) -> None:
     if not extras.is_installed("services"):
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
-        output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
+        output.print_note(hint)
     if zones.is_multi_zone() and zones.get_home_url(settings.data_dir):
         settings = plan.adapt_outside_home(settings, capability.discover())
     capabilities = load_catalog(only=settings.only).capabilities
@@ -587,7 +587,7 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
         text = log.read_text().removeprefix(_HEAD.decode()).strip()
         text = text or f"the system ended with exit code {code}"
         lock.release()
-        output.errors.print(text, markup=False, highlight=False, soft_wrap=True)
+        output.print_note(text)
         raise typer.Exit(code if code > 0 else 1)
     lock.release()
     status = msgspec.json.decode(line, type=SystemStatus)

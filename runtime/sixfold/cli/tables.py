@@ -95,7 +95,7 @@ async def get(
             f"table {name} of {function} has no row {key!r}; `sixfold tables scan {function} {name}` lists its rows"
         )
     value = queries.to_json_value(row.value)
-    return Result(row._replace(value=value)._asdict(), Verbatim(f"{_format_value(value)}\n"))
+    return Result(row._replace(value=value)._asdict(), Verbatim(f"{output.format_json(value)}\n"))
 
 
 @command(app, events=())
@@ -303,10 +303,10 @@ async def _mention_pause(process: Process, function: str) -> AsyncIterator[None]
 
 def _render_report(report: session.Report) -> list[View]:
     def format_corrected(difference: Any) -> str:
-        return _format_value(difference.corrected) if difference.is_reproducible else "(differs between replays)"
+        return output.format_json(difference.corrected) if difference.is_reproducible else "(differs between replays)"
 
     def format_data(fields: Mapping[str, Any] | None) -> str:
-        return "" if fields is None else _format_value(fields.get("data", fields))
+        return "" if fields is None else output.format_json(fields.get("data", fields))
 
     views: list[View] = []
     if report.rows:
@@ -317,7 +317,7 @@ def _render_report(report: session.Report) -> list[View]:
                     "Table": "table",
                     "Partition": "partition",
                     "Key": "key",
-                    "Stored": lambda row: _format_value(row.stored),
+                    "Stored": lambda row: output.format_json(row.stored),
                     "Corrected": format_corrected,
                 },
             )
@@ -438,8 +438,4 @@ def _render_windows(entries: Sequence[Mapping[str, Any]]) -> View:
 
 
 def _format_entry_value(entry: Mapping[str, Any]) -> str:
-    return _format_value(entry["value"])
-
-
-def _format_value(value: Any) -> str:
-    return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
+    return output.format_json(entry["value"])

@@ -516,6 +516,6 @@ async def _resolve_topic(process: Process, catalog: Catalog, name: str, existing
 
 async def _wait_for_topic(event_bus: bus.Bus, topic: str, clock: clocks.Clock) -> None:
     message = f"waiting for the topic {topic}, which does not exist yet; `sixfold run` creates it"
-    output.errors.print(message, markup=False, highlight=False, soft_wrap=True)
+    output.print_note(message)
     while topic not in await event_bus.topics([topic]):
         await clock.sleep(_TOPIC_POLL_S)

@@ -19,7 +19,6 @@ from sixfold.worker import output_topics
 
 _DEPTH_MAX = 20
 """Deeper lines are not indented further, but show their depth."""
-_DATA_CHARS_MAX = 200
 _STYLES = {"dead letter": "red", "missing": "yellow", "retry": "yellow", "waiting": "yellow"}
 
 
@@ -121,5 +120,4 @@ def _render(entry: dict[str, Any]) -> Markup:
 def _format_data(event: dict[str, Any]) -> str:
     if "data" not in event:
         return f"(cannot decode: {event['decodeerror']})" if "decodeerror" in event else "(tombstone)"
-    text = msgspec.json.encode(event["data"]).decode()
-    return text if len(text) <= _DATA_CHARS_MAX else f"{text[:_DATA_CHARS_MAX]}…"
+    return output.shorten(msgspec.json.encode(event["data"]).decode())

@@ -32,7 +32,6 @@ RunArgument = Annotated[str, typer.Argument(metavar="RUN", help="Id of the run."
 
 WORKER_WAIT_S = 5.0
 """How long `cancel` and `resume` wait for the effect of their request."""
-_TEXT_CHARS_MAX = 200
 _ATTEMPTS_MAX = 5
 _COLORS = {
     "stuck": "red",
@@ -83,7 +82,7 @@ async def list_runs(
         "Run": "id",
         "Status": lambda entry: _style_status(entry["status"]),
         "Started": lambda entry: times.format_time(entry["started_ms"], "seconds"),
-        "Detail": lambda entry: _shorten(entry["summary"]),
+        "Detail": lambda entry: output.shorten(entry["summary"]),
     }
     empty_text = "no runs" if names else "no workflow has run here"
     views: list[View] = [table(entries, columns) if entries else empty_text]
@@ -322,14 +321,14 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
         duration_ms = (clocks.now_ms(clock) if span.end_ms is None else span.end_ms) - span.start_ms
         duration = times.format_duration(duration_ms / 1000) if duration_ms or span.attempts else ""
         name = f"{span.kind} {timeline.format_name(span)}"
-        detail = _shorten(span.error) or _format_value(span.data)
+        detail = output.shorten(span.error) or _format_value(span.data)
         rows.append((styled("{}", time), name, _style_status(span.status), duration, detail))
         failed = [attempt for attempt in span.attempts if attempt.error]
         for attempt in failed[-_ATTEMPTS_MAX:] if len(span.attempts) > 1 or span.end_ms is None else ():
             time = output.format_timestamp(attempt.start_ms).removeprefix(f"{day}T")
             duration = times.format_duration((attempt.end_ms - attempt.start_ms) / 1000)
             name = f"  attempt {attempt.number}"
-            rows.append((styled("{}", time), name, _style_status("failed"), duration, _shorten(attempt.error)))
+            rows.append((styled("{}", time), name, _style_status("failed"), duration, output.shorten(attempt.error)))
     columns = ("Time", "What", "Status", "Duration", "Value or error")
     return table([dict(zip(columns, row, strict=True)) for row in rows], columns)
 
@@ -343,8 +342,4 @@ def _format_value(data: bytes) -> str:
 
 
 def _format_json(value: object) -> str:
-    return "" if value is None else _shorten(msgspec.json.format(msgspec.json.encode(value), indent=0).decode())
-
-
-def _shorten(text: str) -> str:
-    return text if len(text) <= _TEXT_CHARS_MAX else f"{text[:_TEXT_CHARS_MAX]}…"
+    return "" if value is None else output.shorten(output.format_json(value))
