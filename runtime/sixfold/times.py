@@ -76,7 +76,7 @@ def parse_time(text: str) -> int:
         ) from None
     if moment.tzinfo is None:
         raise errors.UsageError(f"{text[:40]} has no time zone; end it with Z or an offset, for example {_EXAMPLE}")
-    return (moment - _EPOCH) // datetime.timedelta(milliseconds=1)
+    return to_unix_ms(moment)
 
 
 def parse_duration(text: str) -> int | None:

@@ -256,7 +256,7 @@ async def _fetch_schemas(ctx: typer.Context, topic: str, settings: RegistrySetti
 
 async def _read_samples(process: Process, topic: str) -> list[Record]:
     event_bus = process.require_bus()
-    await topics.list_partitions(event_bus, topic, advice="`sixfold topics list` lists all")
+    await topics.list_partitions(event_bus, topic)
     search = TopicSearch(process, (await event_bus.topics([topic]))[topic], Query(), Budget(process.clock))
     await search.plan()
     return [binding.verify(record) async for record in search.stream(SAMPLES_MAX)]

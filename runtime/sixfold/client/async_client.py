@@ -301,7 +301,7 @@ class Client:
                         started.set_result(None)
                     async for records in reader.follow(consumer):
                         for record in records:
-                            self._on_reply(record)
+                            self._pending.resolve(cloudevents.parse_attributes(record.headers).causation_id, record)
                             position = record.offset + 1
             except BusError as error:
                 if not started.done():
@@ -315,9 +315,6 @@ class Client:
                     "bus unavailable; reading replies will be retried", action="replies", reason=str(error)
                 )
                 await self._clock.sleep(RETRY_DELAY_S)
-
-    def _on_reply(self, record: Record) -> None:
-        self._pending.resolve(cloudevents.parse_attributes(record.headers).causation_id, record)
 
     async def _decode(self, record: Record) -> Event:
         event_type = cloudevents.parse_attributes(record.headers).type

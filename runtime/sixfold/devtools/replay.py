@@ -328,7 +328,7 @@ class ExpectationError(errors.UsageError):
     """A file of expected results is invalid."""
 
 
-class Difference(msgspec.Struct, frozen=True, kw_only=True):
+class Difference(msgspec.Struct, frozen=True):
     """A difference between expected and actual results."""
 
     where: str
@@ -393,7 +393,7 @@ def compare_with_expected(expected: Expectation, replay: Replay) -> list[Differe
         new = actual.records.get(position)
         if old is None or new is None:
             differences.append(
-                _build_difference(position, "record", [] if old is None else [old], [] if new is None else [new])
+                Difference(position, "record", [] if old is None else [old], [] if new is None else [new])
             )
             continue
         for name in dry_run.Outcome.__struct_fields__:
@@ -439,7 +439,7 @@ def compare_with_recorded(
         # Compare only whether it failed, because error messages may contain times or addresses.
         if bool(expected) != (outcome.error is not None):
             differences.append(
-                _build_difference(position, "error", expected, [] if outcome.error is None else [outcome.error])
+                Difference(position, "error", expected, [] if outcome.error is None else [outcome.error])
             )
         cause = recording.get_event_id(record.to_record())
         differences += _compare_items(position, "outputs", outputs.get(cause, []), replay.outputs.get(cause, []))
@@ -489,7 +489,7 @@ def _compare_rows(expected: dict[str, dict[str, Any]], actual: dict[str, dict[st
         keys = [key for key in sorted({*old, *new}) if old.get(key, ...) != new.get(key, ...)]
         if keys:
             before, after = [{key: rows[key] for key in keys if key in rows} for rows in (old, new)]
-            differences.append(_build_difference("", f"rows {table}", _as_list(before), _as_list(after)))
+            differences.append(Difference("", f"rows {table}", _as_list(before), _as_list(after)))
     return differences
 
 
@@ -511,11 +511,7 @@ def _compare_items(
             del missing[index]
         else:
             extra.append(actual_item)
-    return [_build_difference(where, what, missing, extra)] if missing or extra else []
-
-
-def _build_difference(where: str, what: str, expected: Sequence[Any], actual: Sequence[Any]) -> Difference:
-    return Difference(where=where, what=what, expected=list(expected), actual=list(actual))
+    return [Difference(where, what, missing, extra)] if missing or extra else []
 
 
 def _as_list(value: Any) -> list[Any]:

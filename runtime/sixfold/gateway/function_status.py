@@ -148,18 +148,8 @@ class ProcessReports:
         `report` is the newest report of a process, and `current` is the function's entry in it.
         """
         before = self._previous.get(report.process)
-        earlier = (
-            next(
-                (
-                    function_report
-                    for function_report in before.functions
-                    if function_report.function == current.function
-                ),
-                None,
-            )
-            if before
-            else None
-        )
+        entries = before.functions if before else ()
+        earlier = next((entry for entry in entries if entry.function == current.function), None)
         if before is None or earlier is None:
             return 0.0, []
         counts = [new - old for new, old in zip(current.duration_counts, earlier.duration_counts, strict=False)]

@@ -23,16 +23,14 @@ class Supervisor:
         on_change: Callable[[Child], None],
         *,
         has_logs: bool = True,
-        clock: clocks.Clock | None = None,
-        rng: random.Random | None = None,
         policy: RestartPolicy | None = None,
     ) -> None:
         """Without `has_logs`, the processes write to the output of this one, and not to files."""
         self._settings = settings
         self._on_change = on_change
         self._has_logs = has_logs
-        self._clock = clock or clocks.SystemClock()
-        self._rng = rng or random.Random()  # noqa: S311 (jitter, no secret)
+        self._clock = clocks.SystemClock()
+        self._rng = random.Random()  # noqa: S311 (jitter, no secret)
         self._policy = policy
         self._children: dict[str, Child] = {}
         self._stopped_children: set[Child] = set()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 import socket
 import urllib.parse
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -68,8 +67,6 @@ class SystemSupervisor(Supervisor):
         catalog: Catalog,
         *,
         status_listener: SupervisorListener,
-        clock: clocks.Clock | None = None,
-        rng: random.Random | None = None,
         policy: RestartPolicy | None = None,
         first: spawn.ForkServer | None = None,
     ) -> None:
@@ -78,7 +75,7 @@ class SystemSupervisor(Supervisor):
         `first` is a running fork server, the process from which the other processes are forked. Without `first`, the
         supervisor starts one.
         """
-        super().__init__(settings, self._on_child_change, clock=clock, rng=rng, policy=policy)
+        super().__init__(settings, self._on_child_change, policy=policy)
         self._catalog = catalog
         self._status_listener = status_listener
         self._bus: bus.Bus | None = None
