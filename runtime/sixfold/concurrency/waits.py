@@ -6,12 +6,14 @@ Code that may take long declares a `Wait`. That prints nothing; `sixfold.cli.pro
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 from typing import Self
 
 _current: dict[Wait, None] = {}
 """An ordered set."""
 
 
+@dataclass(eq=False)
 class Wait:
     """A step that may take long. It is current inside its `with` block, in any thread or task.
 
@@ -23,20 +25,12 @@ class Wait:
     fails if that process is down, and adds the sentence `outcome` to its error. See `sixfold.cli.liveness`.
     """
 
-    def __init__(
-        self,
-        activity: str,
-        reason: str | Callable[[], str] = "",
-        *,
-        is_endless: bool = False,
-        needs: str = "",
-        outcome: str = "",
-    ) -> None:
-        self.activity = activity
-        self.reason = reason
-        self.is_endless = is_endless
-        self.needs = needs
-        self.outcome = outcome
+    activity: str
+    reason: str | Callable[[], str] = ""
+    _: KW_ONLY
+    is_endless: bool = False
+    needs: str = ""
+    outcome: str = ""
 
     def __enter__(self) -> Self:
         _current[self] = None

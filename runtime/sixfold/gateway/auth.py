@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse, Response
@@ -31,32 +32,24 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that change nothing, so links from other sites are allowed."""
 
 
+@dataclass(eq=False)
 class Authentication:
     """ASGI middleware that identifies the caller and stores it in `scope["principal"]`.
 
     A request without a valid credential gets status 401, unless its route is public.
     """
 
-    def __init__(
-        self,
-        app: ASGIApp,
-        *,
-        names: HostNames,
-        verifier: Verifier,
-        signatures: SignatureAuthenticator,
-        passwords: Sequence[PasswordCheck],
-        public: Sequence[StarletteRoute],
-    ) -> None:
-        self._app = app
-        self._names = names
-        self._verifier = verifier
-        self._signatures = signatures
-        self._passwords = passwords
-        self._public = tuple(public)
+    app: ASGIApp
+    _: KW_ONLY
+    names: HostNames
+    verifier: Verifier
+    signatures: SignatureAuthenticator
+    passwords: Sequence[PasswordCheck]
+    public: Sequence[StarletteRoute]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            await self._app(scope, receive, send)
+            await self.app(scope, receive, send)
             return
         if scope["type"] != "http":
             return  # websockets are not supported; the server closes the connection
@@ -65,7 +58,7 @@ class Authentication:
         except (Problem, BusUnavailableError) as error:
             await to_rejection(scope, problems.from_exception(error))(scope, receive, send)
             return
-        await self._app(scope, receive, send)
+        await self.app(scope, receive, send)
 
     async def _authenticate(self, scope: Scope, receive: Receive) -> Receive:
         """Identifies the caller and stores it in `scope["principal"]`. Raises Problem if the request is rejected.
@@ -77,10 +70,10 @@ class Authentication:
             raise Problem(431, f"the headers exceed {HEADER_BYTES_MAX:,} bytes")
         headers = Headers(scope=scope)
         if "is_from_zone" not in scope:  # that zone has compared it with its own names
-            self._names.check(headers.get("host"), (scope.get("server") or ("",))[0])
+            self.names.check(headers.get("host"), (scope.get("server") or ("",))[0])
         header = headers.get("authorization", "")
         if header.startswith(sigv4.ALGORITHM) or (not header and is_presigned(scope)):
-            scope["principal"], receive = await self._signatures.authenticate(header, scope, receive)
+            scope["principal"], receive = await self.signatures.authenticate(header, scope, receive)
             return receive
         # Protection against cross-site requests. Browsers do not add signatures or bearer tokens automatically, but
         # they can send forms to public routes.
@@ -89,24 +82,24 @@ class Authentication:
                 403, "rejected a request from a page of another site; only the gateway's own pages may make changes"
             )
         user, password = parse_basic_auth(header)
-        principal = self._verifier.find_principal(password) if header else None
+        principal = self.verifier.find_principal(password) if header else None
         if user and principal is None:
             principal = await self._authenticate_user(user, password, scope)
         scope["principal"] = principal
-        if principal is not None or any(route.matches(scope)[0] is Match.FULL for route in self._public):
+        if principal is not None or any(route.matches(scope)[0] is Match.FULL for route in self.public):
             return receive
         reason = "invalid credential" if header else "missing credential"
         raise Problem(
             401,
-            f"{reason}: send the token in {self._verifier.token_location} as `Authorization: "
+            f"{reason}: send the token in {self.verifier.token_location} as `Authorization: "
             "Bearer TOKEN`, or as the password with git",
             headers={"WWW-Authenticate": CHALLENGE},
         )
 
     async def _authenticate_user(self, user: str, password: str, scope: Scope) -> Principal | None:
         try:
-            for check in self._passwords:
-                if (principal := await check(user, password, scope, self._signatures.look_up_secret)) is not None:
+            for check in self.passwords:
+                if (principal := await check(user, password, scope, self.signatures.look_up_secret)) is not None:
                     return principal
         except sigv4.SignatureError as error:
             raise to_problem(error) from error

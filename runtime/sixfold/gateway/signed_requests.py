@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from starlette.types import Message, Receive, Scope
@@ -39,100 +40,6 @@ class UnverifiedRequest(NamedTuple):
 
     def __repr__(self) -> str:
         return f"Claim({self.signed.access_key})"
-
-
-class SignatureAuthenticator:
-    """Authenticates HTTP requests that are signed with AWS Signature Version 4."""
-
-    def __init__(
-        self,
-        verifier: Verifier,
-        clock: clocks.Clock,
-        signers: Sequence[Signer] = (),
-        on_signed: Sequence[SignedCallback] = (),
-    ) -> None:
-        self._verifier = verifier
-        self._signers = signers
-        self._on_signed = on_signed
-        self._clock = clock
-        self._bodies = UnverifiedBodies()
-
-    async def authenticate(self, header: str, scope: Scope, receive: Receive) -> tuple[Principal, Receive]:
-        """Verifies the signature of a request. Raises Problem if it is not valid.
-
-        `header` is the Authorization header; it is empty for a presigned URL. The check reads the body. So this returns
-        the caller, and a new ASGI `receive` that delivers the body again.
-        """
-        request = _to_sigv4_request(scope)
-        if not header:  # continues as the same call with its parameters in a form, also if it is rejected
-            scope["method"] = "POST"
-            scope["aws_presigned"] = True
-            scope["headers"] = [(b"content-type", protocols.FORM.encode()), *scope["headers"]]
-        claim = await self._look_up_key(header, request)
-        scope["aws_region"] = claim.signed.region
-        scope["aws_service"] = claim.signed.service
-        if header and claim.signed.service == protocols.S3 and (aws := protocols.find()):
-            await self._verify(claim, aws.get_s3_payload_hash(scope))
-            return claim.principal, aws.open_s3_body(scope, receive)
-        has_code = claim.signed.service == "lambda"  # an archive can be in the body; its route has a limit too
-        body = await self._bodies.read(receive, BUFFERED_BYTES_MAX if has_code else BODY_BYTES_MAX)
-        await self._verify(claim, hashlib.sha256(body).hexdigest())
-        if not header:
-            body = claim.request.query.encode()
-        scope["read_body"] = body
-        return claim.principal, _replay_body(body, receive)
-
-    async def _look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:
-        """Looks up the access key of a signed request, and does the checks that need no body. Raises Problem.
-
-        The signature itself is not verified yet. To verify it, pass the result to the method `_verify`.
-        """
-        try:
-            if header:
-                signed = sigv4.parse(header)
-                examined = sigv4.examine(signed, request, self._clock.now())
-            else:
-                fields = protocols.require().parse_form(request.query.encode())
-                signed, request, examined = sigv4.examine_presigned(fields, request, self._clock.now())
-            return UnverifiedRequest(
-                signed, request, examined, *await self._require_secret(signed.access_key, examined)
-            )
-        except sigv4.SignatureError as error:
-            raise to_problem(error) from error
-        except AwsError as aws_error:
-            raise Problem(400, aws_error.message, headers={"x-amzn-ErrorType": aws_error.code}) from aws_error
-
-    async def _verify(self, claim: UnverifiedRequest, body_sha256: str) -> None:
-        """Verifies the signature of the request `claim`, whose body has this hash. Raises Problem if it is wrong."""
-        signed = claim.signed
-        try:
-            sigv4.verify(signed, claim.request, claim.examined, body_sha256, claim.secret)
-            for callback in self._on_signed:
-                await callback(claim.principal, signed.service, signed.region)
-        except sigv4.SignatureError as error:
-            raise to_problem(error) from error
-
-    async def look_up_secret(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
-        """Returns the secret and the owner of an access key; None if it is unknown.
-
-        Raises SignatureError for a known key that is not accepted.
-        """
-        credential = self._verifier.find_signer(access_key) if session_token is None else None
-        for signer in self._signers:
-            credential = credential or await signer(access_key, session_token)
-        return credential
-
-    async def _require_secret(self, access_key: str, examined: sigv4.SigningInput) -> tuple[str, Principal]:
-        # With two session tokens, the values are joined to an unknown one.
-        credential = await self.look_up_secret(access_key, examined.values.get("x-amz-security-token"))
-        if credential is None:
-            raise sigv4.SignatureError(
-                "UnrecognizedClientException",
-                "unknown access key or session token; sign with the credentials of a session, or with the "
-                "access key id `bootstrap` and the token in <data directory>/credentials/bootstrap.token as "
-                "the secret, without a session token",
-            )
-        return credential
 
 
 class UnverifiedBodies:
@@ -184,6 +91,94 @@ class UnverifiedBodies:
                 largest.reschedule(0.0)
         if wait not in self._sizes:
             raise _overloaded_error()
+
+
+@dataclass(eq=False)
+class SignatureAuthenticator:
+    """Authenticates HTTP requests that are signed with AWS Signature Version 4."""
+
+    verifier: Verifier
+    clock: clocks.Clock
+    signers: Sequence[Signer] = ()
+    on_signed: Sequence[SignedCallback] = ()
+    _bodies: UnverifiedBodies = field(default_factory=UnverifiedBodies, init=False)
+
+    async def authenticate(self, header: str, scope: Scope, receive: Receive) -> tuple[Principal, Receive]:
+        """Verifies the signature of a request. Raises Problem if it is not valid.
+
+        `header` is the Authorization header; it is empty for a presigned URL. The check reads the body. So this returns
+        the caller, and a new ASGI `receive` that delivers the body again.
+        """
+        request = _to_sigv4_request(scope)
+        if not header:  # continues as the same call with its parameters in a form, also if it is rejected
+            scope["method"] = "POST"
+            scope["aws_presigned"] = True
+            scope["headers"] = [(b"content-type", protocols.FORM.encode()), *scope["headers"]]
+        claim = await self._look_up_key(header, request)
+        scope["aws_region"] = claim.signed.region
+        scope["aws_service"] = claim.signed.service
+        if header and claim.signed.service == protocols.S3 and (aws := protocols.find()):
+            await self._verify(claim, aws.get_s3_payload_hash(scope))
+            return claim.principal, aws.open_s3_body(scope, receive)
+        has_code = claim.signed.service == "lambda"  # an archive can be in the body; its route has a limit too
+        body = await self._bodies.read(receive, BUFFERED_BYTES_MAX if has_code else BODY_BYTES_MAX)
+        await self._verify(claim, hashlib.sha256(body).hexdigest())
+        if not header:
+            body = claim.request.query.encode()
+        scope["read_body"] = body
+        return claim.principal, _replay_body(body, receive)
+
+    async def _look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:
+        """Looks up the access key of a signed request, and does the checks that need no body. Raises Problem.
+
+        The signature itself is not verified yet. To verify it, pass the result to the method `_verify`.
+        """
+        try:
+            if header:
+                signed = sigv4.parse(header)
+                examined = sigv4.examine(signed, request, self.clock.now())
+            else:
+                fields = protocols.require().parse_form(request.query.encode())
+                signed, request, examined = sigv4.examine_presigned(fields, request, self.clock.now())
+            return UnverifiedRequest(
+                signed, request, examined, *await self._require_secret(signed.access_key, examined)
+            )
+        except sigv4.SignatureError as error:
+            raise to_problem(error) from error
+        except AwsError as aws_error:
+            raise Problem(400, aws_error.message, headers={"x-amzn-ErrorType": aws_error.code}) from aws_error
+
+    async def _verify(self, claim: UnverifiedRequest, body_sha256: str) -> None:
+        """Verifies the signature of the request `claim`, whose body has this hash. Raises Problem if it is wrong."""
+        signed = claim.signed
+        try:
+            sigv4.verify(signed, claim.request, claim.examined, body_sha256, claim.secret)
+            for callback in self.on_signed:
+                await callback(claim.principal, signed.service, signed.region)
+        except sigv4.SignatureError as error:
+            raise to_problem(error) from error
+
+    async def look_up_secret(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
+        """Returns the secret and the owner of an access key; None if it is unknown.
+
+        Raises SignatureError for a known key that is not accepted.
+        """
+        credential = self.verifier.find_signer(access_key) if session_token is None else None
+        for signer in self.signers:
+            credential = credential or await signer(access_key, session_token)
+        return credential
+
+    async def _require_secret(self, access_key: str, examined: sigv4.SigningInput) -> tuple[str, Principal]:
+        # With two session tokens, the values are joined to an unknown one.
+        credential = await self.look_up_secret(access_key, examined.values.get("x-amz-security-token"))
+        if credential is None:
+            raise sigv4.SignatureError(
+                "UnrecognizedClientException",
+                "unknown access key or session token; sign with the credentials of a session, or with the "
+                "access key id `bootstrap` and the token in <data directory>/credentials/bootstrap.token as "
+                "the secret, without a session token",
+            )
+        return credential
 
 
 def _overloaded_error() -> Problem:

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from typing import NamedTuple
 
 import apsw
@@ -38,40 +39,31 @@ class _PendingWrite(NamedTuple):
     group: int
 
 
+@dataclass(eq=False)
 class Committer:
     """Collects the writes of all clients and stores them in one SQLite transaction (group commit).
 
     Only the broker thread uses it.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        group_offsets: GroupOffsets,
-        loop: asyncio.AbstractEventLoop,
-        *,
-        on_commit: Callable[[Mapping[int, protocol.StoredBatch]], None],
-        on_disk_error: Callable[[Exception], None],
-    ) -> None:
-        """Creates the committer. It calls `on_disk_error` after a disk error, when no further commit is safe.
-
-        After each commit, it calls `on_commit` with the last new batch of each partition that got records.
-        """
-        self._store = store
-        self._group_offsets = group_offsets
-        self._loop = loop
-        self._on_commit = on_commit
-        self._on_disk_error = on_disk_error
-        self._pending_writes: list[_PendingWrite] = []
+    store: Store
+    group_offsets: GroupOffsets
+    loop: asyncio.AbstractEventLoop
+    _: KW_ONLY
+    on_commit: Callable[[Mapping[int, protocol.StoredBatch]], None]
+    """Called after each commit, with the last new batch of each partition that got records."""
+    on_disk_error: Callable[[Exception], None]
+    """Called after a disk error, when no further commit is safe."""
+    _pending_writes: list[_PendingWrite] = field(default_factory=list, init=False)
 
     def add(self, session: Session, write: protocol.Write) -> None:
         """Adds `write` to the writes that are committed next.
 
         The caller has checked it. Raises an error if its group is new and cannot be stored.
         """
-        group = self._group_offsets.group_id(write.group) if write.group else 0
+        group = self.group_offsets.group_id(write.group) if write.group else 0
         if not self._pending_writes:
-            self._loop.call_soon(self.flush)
+            self.loop.call_soon(self.flush)
         self._pending_writes.append(_PendingWrite(session, write, group))
 
     def flush(self) -> None:
@@ -85,16 +77,16 @@ class Committer:
             for pending in pending_writes:
                 self._try_commit([pending], last_batches, is_last_attempt=True)
         if last_batches:
-            self._on_commit(last_batches)
-        if self._store.is_checkpoint_due:
-            self._loop.call_later(0.001, self._checkpoint)
+            self.on_commit(last_batches)
+        if self.store.is_checkpoint_due:
+            self.loop.call_later(0.001, self._checkpoint)
 
     def _checkpoint(self) -> None:
-        if self._store.is_checkpoint_due:
+        if self.store.is_checkpoint_due:
             try:
-                self._store.checkpoint()
+                self.store.checkpoint()
             except apsw.Error as error:
-                self._on_disk_error(error)
+                self.on_disk_error(error)
 
     def _try_commit(
         self,
@@ -105,22 +97,22 @@ class Committer:
     ) -> bool:
         base_offsets: list[list[int]] = []
         try:
-            with self._store.transaction(durable=any(pending.write.durable for pending in pending_writes)):
+            with self.store.transaction(durable=any(pending.write.durable for pending in pending_writes)):
                 for pending in pending_writes:
                     base_offsets.append(self._apply(pending))
         except Exception as error:  # any error must be reported to the waiting clients
             if storage.is_corruption(error) or (
-                isinstance(error, apsw.IOError) and not _is_disk_full(self._store, error)
+                isinstance(error, apsw.IOError) and not _is_disk_full(self.store, error)
             ):
                 # After a failed fsync, the kernel may have dropped the unwritten data (fsyncgate), so later writes
                 # cannot be trusted. The owner steps down, and the next one starts from the readable data.
-                bus_error = to_bus_error(self._store, error)
+                bus_error = to_bus_error(self.store, error)
                 for pending in pending_writes:
                     pending.session.fail(pending.write.id, bus_error)
-                self._on_disk_error(error)
+                self.on_disk_error(error)
                 return True
             if is_last_attempt or len(pending_writes) == 1:
-                pending_writes[0].session.fail(pending_writes[0].write.id, to_bus_error(self._store, error))
+                pending_writes[0].session.fail(pending_writes[0].write.id, to_bus_error(self.store, error))
                 return True
             return False
         for pending, bases in zip(pending_writes, base_offsets, strict=True):
@@ -132,12 +124,12 @@ class Committer:
         return True
 
     def _apply(self, pending: _PendingWrite) -> list[int]:
-        store = self._store
+        store = self.store
         write = pending.write
         bases = [store.append(batch, write.producer, write.sequence) for batch in write.batches]
-        self._group_offsets.put_state(pending.group, write.state)
+        self.group_offsets.put_state(pending.group, write.state)
         for partition, offset in write.offsets:
-            self._group_offsets.commit_offset(pending.group, partition, offset, write.producer, write.sequence)
+            self.group_offsets.commit_offset(pending.group, partition, offset, write.producer, write.sequence)
         return bases
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Collection
+from dataclasses import dataclass, field
 
 from sixfold.bus import changes
 from sixfold.bus.base import Bus, GroupOffsets, OffsetAndMetadata, RowSink, TopicPartition
@@ -11,18 +12,16 @@ from sixfold.bus.embedded import protocol
 from sixfold.bus.embedded.connection import BrokerConnection
 
 
+@dataclass(eq=False)
 class EmbeddedStateExporter:
     """Implements `StateExporter`."""
 
-    def __init__(
-        self, bus: Bus, connection: BrokerConnection, number: int, group: str, tables: Collection[str]
-    ) -> None:
-        self._bus = bus
-        self._connection = connection
-        self._number = number
-        self._group = group
-        self._tables = tables
-        self._metadata: dict[TopicPartition, str] = {}
+    bus: Bus
+    connection: BrokerConnection
+    number: int
+    group: str
+    tables: Collection[str]
+    _metadata: dict[TopicPartition, str] = field(default_factory=dict, init=False)
 
     async def read(self, sink: RowSink) -> GroupOffsets:
         page = await self._read_page(sink)
@@ -32,25 +31,25 @@ class EmbeddedStateExporter:
         offsets = {}
         log_ids = {}
         for commit in page.commits:
-            if commit.group == self._group:
+            if commit.group == self.group:
                 topic = topics[commit.topic_id]
                 partition = TopicPartition(topic, commit.partition)
                 offsets[partition] = OffsetAndMetadata(commit.offset, self._metadata.get(partition, ""))
                 if topic not in log_ids:
-                    log_ids[topic] = f"{await self._bus.read_id(topic)}:{commit.topic_id}"
+                    log_ids[topic] = f"{await self.bus.read_id(topic)}:{commit.topic_id}"
         return GroupOffsets(offsets, log_ids)
 
     async def _read_page(self, sink: RowSink) -> changes.Page:
-        request = protocol.Export(number=self._number, positions={}, without=(), group=self._group)
-        page = (await self._connection.call(request, protocol.Exported)).page
+        request = protocol.Export(number=self.number, positions={}, without=(), group=self.group)
+        page = (await self.connection.call(request, protocol.Exported)).page
         if page.clears_tables:
             self._metadata.clear()
             sink.clear()
         state: dict[tuple[str, int], dict[bytes, bytes | None]] = collections.defaultdict(dict)
-        for row in (row for row in page.rows if row.group == self._group):
+        for row in (row for row in page.rows if row.group == self.group):
             if row.table == protocol.OFFSET_METADATA_TABLE:
                 self._metadata[TopicPartition(row.key.decode(), row.partition)] = (row.value or b"").decode()
-            elif row.table in self._tables:
+            elif row.table in self.tables:
                 state[row.table, row.partition][row.key] = row.value
         sink.apply_writes(state)
         return page
