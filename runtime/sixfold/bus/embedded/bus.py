@@ -62,7 +62,6 @@ class EmbeddedBus:
 
     def __init__(self, directory: Path, *, clock: clocks.Clock, settings: Settings | None = None) -> None:
         self._settings = settings or Settings()
-        self._clock = clock
         self._directory = directory.absolute()
         self._connection = BrokerConnection(self._directory, self._settings, clock)
         self._topic_cache = client.TopicCache(self._connection, self._settings, clock)
@@ -310,25 +309,25 @@ class EmbeddedBus:
         tables: Collection[str] | None = None,  # without effect: nothing is restored
         placement: Placement = ANY_PARTITION,
     ) -> Consumer:
-        return GroupConsumer(
-            self._topic_cache,
-            self._connection,
-            self._settings,
+        request = protocol.Join(
+            consumer=0,
             group=group,
-            topics=topics,
-            start=start,
-            listener=listener,
+            topics=list(topics),
+            start=start.at,
+            start_timestamp_ms=start.timestamp_ms,
+            from_beginning=list(start.from_beginning),
             member=member,
             revoke_timeout_s=revoke_timeout_s,
+            claims={},
+            producer=self._connection.producer,
             placement=placement,
         )
+        return GroupConsumer(self._topic_cache, request, listener)
 
     def assign(
         self, partitions: Sequence[TopicPartition], *, start: Start = EARLIEST, group: str | None = None
     ) -> Consumer:
-        return consumer.PinnedConsumer(
-            self._topic_cache, self._connection, self._settings, partitions=partitions, start=start, group=group
-        )
+        return consumer.PinnedConsumer(self._topic_cache, partitions, start, group)
 
     def get_socket_path(self, name: str) -> Path | None:
         return get_socket_path(self._directory, name)

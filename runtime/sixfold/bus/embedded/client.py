@@ -29,8 +29,8 @@ class TopicCache:
     """
 
     def __init__(self, connection: BrokerConnection, settings: Settings, clock: clocks.Clock) -> None:
-        self._connection = connection
-        self._settings = settings
+        self.connection = connection
+        self.settings = settings
         self._clock = clock
         self._topics: dict[str, protocol.Topic] = {}
         self._partitions_by_id: dict[int, TopicPartition] = {}
@@ -52,8 +52,8 @@ class TopicCache:
         if name not in self._topics:
             await self.refresh()
         if name not in self._topics:
-            if self._settings.owner_socket:  # the topic may exist, but be hidden from this client
-                await self._connection.call(protocol.ListTopics(required=[name]), protocol.Topics)
+            if self.settings.owner_socket:  # the topic may exist, but be hidden from this client
+                await self.connection.call(protocol.ListTopics(required=[name]), protocol.Topics)
             raise validation.unknown_topic_error(name)
         return self._topics[name]
 
@@ -90,7 +90,7 @@ class TopicCache:
 
     async def _refresh(self) -> None:
         self._refresh_task = None  # later callers need a newer response
-        reply = await self._connection.call(protocol.ListTopics(), protocol.Topics)
+        reply = await self.connection.call(protocol.ListTopics(), protocol.Topics)
         self._topics = {topic.spec.name: topic for topic in reply.topics}
         for name, topic in self._topics.items():
             for index, partition_id in enumerate(topic.partitions):
@@ -99,7 +99,7 @@ class TopicCache:
 
     async def fetch_ranges(self, partitions: list[int]) -> list[Offsets]:
         """Returns the start and end offset of each partition. `partitions` is a list of numeric partition ids."""
-        reply = await self._connection.call(protocol.GetOffsets(partitions=partitions), protocol.Ranges)
+        reply = await self.connection.call(protocol.GetOffsets(partitions=partitions), protocol.Ranges)
         return [Offsets(start, end) for start, end in reply.ranges]
 
     async def offsets(self, partition: TopicPartition) -> Offsets:
@@ -115,13 +115,13 @@ class TopicCache:
 
         async def fetch_offset() -> int:
             request = protocol.OffsetAt(partition=await self.get_partition_id(partition), timestamp_ms=timestamp_ms)
-            return (await self._connection.call(request, protocol.OffsetReply)).offset
+            return (await self.connection.call(request, protocol.OffsetReply)).offset
 
         return await self.retry_if_stale(fetch_offset)
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         """The committed offsets of a group."""
-        reply = await self._connection.call(protocol.GetCommitted(group=group), protocol.Committed)
+        reply = await self.connection.call(protocol.GetCommitted(group=group), protocol.Committed)
         if any(partition not in self._partitions_by_id for partition, _ in reply.offsets):
             await self.refresh()
         return {
@@ -157,11 +157,11 @@ class TopicCache:
                     records,
                     self._topics,
                     now_ms=clocks.now_ms(self._clock),
-                    batch_bytes_max=self._settings.batch_bytes_max,
+                    batch_bytes_max=self.settings.batch_bytes_max,
                     select_partition=self._select_partition,
                 )
                 request = protocol.Write(
-                    producer=self._connection.producer,
+                    producer=self.connection.producer,
                     sent_ms=clocks.now_ms(self._clock),
                     batches=builder.to_batches(),
                     consumer=consumer,
@@ -171,7 +171,7 @@ class TopicCache:
                     sources=list(sources),
                     durable=durable,
                 )
-                written = await self._connection.call(request, protocol.Written, keep_after_timeout=keep_after_timeout)
+                written = await self.connection.call(request, protocol.Written, keep_after_timeout=keep_after_timeout)
                 return builder.compute_positions(written.bases)
             except UnknownTopicError, RecordTooLargeError, errors.UsageError:
                 # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or
@@ -189,7 +189,7 @@ class TopicCache:
         if record.key is not None:
             return partitioner.select_partition(record.key, count)
         counter = self._round_robin.get(
-            record.topic, self._connection.producer
+            record.topic, self.connection.producer
         )  # processes start with different partitions
         self._round_robin[record.topic] = counter + 1
         return counter % count

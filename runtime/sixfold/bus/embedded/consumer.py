@@ -31,9 +31,8 @@ from sixfold.bus.base import (
     compute_fetch_share_bytes,
     decode_outputs,
 )
-from sixfold.bus.embedded import Settings, connection, protocol, record_batch
+from sixfold.bus.embedded import connection, protocol, record_batch
 from sixfold.bus.embedded.client import TopicCache
-from sixfold.bus.embedded.connection import BrokerConnection
 
 # Fetch state: the waiting fetch, and earlier ones that may still be answered.
 
@@ -228,12 +227,10 @@ class BaseConsumer:
 
     get_row_nowait = None
 
-    def __init__(
-        self, topic_cache: TopicCache, broker_connection: BrokerConnection, settings: Settings, *, group: str | None
-    ) -> None:
+    def __init__(self, topic_cache: TopicCache, group: str | None) -> None:
         self._topic_cache = topic_cache
-        self._connection = broker_connection
-        self._settings = settings
+        self._connection = topic_cache.connection
+        self._settings = topic_cache.settings
         self._group = group
         self._consumer_id = 0
         self._buffers: dict[TopicPartition, PartitionBuffer] = {}
@@ -577,16 +574,9 @@ class PinnedConsumer(BaseConsumer):
     """A consumer that reads a fixed list of partitions, which the caller chooses instead of a consumer group."""
 
     def __init__(
-        self,
-        topic_cache: TopicCache,
-        broker_connection: BrokerConnection,
-        settings: Settings,
-        *,
-        partitions: Sequence[TopicPartition],
-        start: Start,
-        group: str | None,
+        self, topic_cache: TopicCache, partitions: Sequence[TopicPartition], start: Start, group: str | None
     ) -> None:
-        super().__init__(topic_cache, broker_connection, settings, group=group)
+        super().__init__(topic_cache, group)
         self._partitions = partitions
         self._start = start
 

@@ -11,39 +11,23 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from types import TracebackType
 from typing import Self
 
+import msgspec
+
 from sixfold import errors
-from sixfold.bus.base import BusUnavailableError, FencedError, Listener, Placement, Start, TopicPartition
-from sixfold.bus.embedded import Settings, connection, consumer, protocol
+from sixfold.bus.base import BusUnavailableError, FencedError, Listener, TopicPartition
+from sixfold.bus.embedded import connection, consumer, protocol
 from sixfold.bus.embedded.client import TopicCache
-from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.concurrency.tasks import cancel_and_wait
 
 
 class GroupConsumer(consumer.BaseConsumer):
     """A member of a consumer group on the embedded bus. It reads the partitions that the broker assigns to it."""
 
-    def __init__(
-        self,
-        topic_cache: TopicCache,
-        broker_connection: BrokerConnection,
-        settings: Settings,
-        *,
-        group: str,
-        topics: Sequence[str],
-        start: Start,
-        listener: Listener | None,
-        member: str | None,
-        revoke_timeout_s: float,
-        placement: Placement,
-    ) -> None:
-        super().__init__(topic_cache, broker_connection, settings, group=group)
-        self._name = group
-        self._topics = topics
-        self._start = start
+    def __init__(self, topic_cache: TopicCache, request: protocol.Join, listener: Listener | None) -> None:
+        """`request` is sent to each owner of the log, with this consumer's number and its claims."""
+        super().__init__(topic_cache, request.group)
+        self._request = request
         self._listener = listener
-        self._member = member
-        self._revoke_timeout_s = revoke_timeout_s
-        self._placement = placement
         self._owned: dict[TopicPartition, consumer.PartitionBuffer] = {}
         """Partitions that this member owns, as far as it knows, including those being assigned or revoked."""
         self._last_commits: dict[int, tuple[int, int, int] | None] = {}
@@ -55,7 +39,7 @@ class GroupConsumer(consumer.BaseConsumer):
         self._joined: asyncio.Future[None] | None = None
 
     async def __aenter__(self) -> Self:
-        for topic in self._topics:
+        for topic in self._request.topics:
             await self._topic_cache.get_topic(topic)
         self._consumer_id = self._connection.attach(self)
         self._joined = asyncio.get_running_loop().create_future()
@@ -89,21 +73,8 @@ class GroupConsumer(consumer.BaseConsumer):
             await super().__aexit__(kind, error, trace)
 
     def _join(self) -> None:
-        self._connection.post(
-            protocol.Join(
-                consumer=self._consumer_id,
-                group=self._name,
-                topics=list(self._topics),
-                start=self._start.at,
-                start_timestamp_ms=self._start.timestamp_ms,
-                from_beginning=list(self._start.from_beginning),
-                member=self._member,
-                revoke_timeout_s=self._revoke_timeout_s,
-                claims={buffer.id: self._last_commits[buffer.id] for buffer in self._owned.values()},
-                producer=self._connection.producer,
-                placement=self._placement,
-            )
-        )
+        claims = {buffer.id: self._last_commits[buffer.id] for buffer in self._owned.values()}
+        self._connection.post(msgspec.structs.replace(self._request, consumer=self._consumer_id, claims=claims))
 
     def on_message(self, message: protocol.Push) -> None:
         if isinstance(message, (protocol.Fetched, protocol.FetchFailed)):
@@ -171,7 +142,7 @@ class GroupConsumer(consumer.BaseConsumer):
         self._rebalance_steps.append((step, partitions))
         if self._rebalance_task is None or self._rebalance_task.done():
             self._rebalance_task = asyncio.get_running_loop().create_task(
-                self._run_steps(), name=f"rebalance {self._name}"
+                self._run_steps(), name=f"rebalance {self._group}"
             )
 
     async def _run_steps(self) -> None:
@@ -229,6 +200,6 @@ class GroupConsumer(consumer.BaseConsumer):
         if buffer is None or not buffer.is_announced:  # then the commit belongs to an earlier assignment
             raise FencedError(
                 f"{partition.topic}:{partition.partition} is not assigned to this member of group "
-                f"{self._name!r}; nothing was committed, the partition's owner repeats the work"
+                f"{self._group!r}; nothing was committed, the partition's owner repeats the work"
             )
         return buffer.id
