@@ -25,18 +25,18 @@ from sixfold.worker import runner
 from sixfold.workflows.functions import WorkflowFunction
 
 EVENT_BYTES_MAX = 16 * 1024 * 1024
+FunctionArgument = Annotated[
+    str,
+    typer.Argument(
+        help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.", autocompletion=completion.complete_function
+    ),
+]
 
 
 @command()
 async def invoke(
     ctx: typer.Context,
-    function: Annotated[
-        str,
-        typer.Argument(
-            help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
-            autocompletion=completion.complete_function,
-        ),
-    ],
+    function: FunctionArgument,
     data: Annotated[str | None, typer.Option("--data", help="The event's fields as one JSON object.")] = None,
     event: Annotated[
         str | None,

@@ -12,7 +12,7 @@ import itertools
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -400,13 +400,15 @@ def root(
 def main(arguments: list[str] | None = None) -> Any:
     """Run the command line. Exit codes: 0 done, 1 failed, 2 wrong usage, 130 interrupted, 141 if the reader of the output has gone."""
     if arguments is not None:
-        return _run(arguments, lambda: app(args=arguments, prog_name="sixfold"))
+        with _report_errors(arguments):
+            return app(args=arguments, prog_name="sixfold")
     # The garbage collector would take a quarter of a short command's time: during the imports, which leave no garbage, and
     # at the end of the process.
     gc.disable()
     platform.raise_open_files_limit()  # the processes of a system inherit it
     try:
-        return _run(sys.argv[1:], lambda: app(prog_name="sixfold"))
+        with _report_errors(sys.argv[1:]):
+            return app(prog_name="sixfold")
     finally:
         gc.freeze()
 
@@ -418,27 +420,19 @@ def run_planned(args: list[str]) -> None:
     """
     from sixfold.cli import run
 
-    def run_child() -> None:
+    with _report_errors(args):
         try:
             run.run_planned(args)
         except typer.Exit as exit_request:
             sys.exit(exit_request.exit_code)
 
-    _run(args, run_child)
 
-
-def _run(args: list[str], call: Callable[[], Any]) -> Any:
+@contextmanager
+def _report_errors(args: list[str]) -> Iterator[None]:
     buffer_streams()
     try:
-        return _call_and_report_errors(args, call)
-    finally:
-        flush_streams()
-
-
-def _call_and_report_errors(args: list[str], call: Callable[[], Any]) -> Any:
-    try:
         try:
-            return call()
+            yield
         finally:
             sys.stdout.flush()  # flush here, where a full disk can still be reported
     except KeyboardInterrupt:
@@ -460,6 +454,8 @@ def _call_and_report_errors(args: list[str], call: Callable[[], Any]) -> Any:
         traceback_note = _write_traceback(error, args)
         output.print_note(f"Internal error. {traceback_note}.")
         sys.exit(1)
+    finally:
+        flush_streams()
 
 
 def _write_traceback(error: Exception, args: list[str]) -> str:

@@ -138,13 +138,7 @@ PRINTED_DIFFERENCES_MAX = 50
 async def replay(
     ctx: typer.Context,
     file: Annotated[Path, typer.Argument(help="A file written by `sixfold record`.")],
-    name: Annotated[
-        str,
-        typer.Argument(
-            help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
-            autocompletion=completion.complete_function,
-        ),
-    ],
+    name: invoke.FunctionArgument,
     expect: Annotated[
         Path | None, typer.Option("--expect", help="Compare with this file instead of the recorded outputs.")
     ] = None,
