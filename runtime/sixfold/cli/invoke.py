@@ -83,23 +83,16 @@ async def invoke(
         if position is not None:
             invocations = await _invoke_from(ctx, declared, position, count or 1, emit=emit)
         else:
-            invocations = [await _invoke(ctx, declared, data, event or "-", event_type, key, emit=emit)]
+            payload = _read(event or "-") if data is None else data.encode(errors="surrogateescape")
+            invocations = [await _invoke(ctx, declared, payload, event_type, key, emit=emit)]
     has_failed = any(invocation.error is not None for invocation in invocations)
     view = Group(*map(_render, invocations))
     return Result(invocations[0] if count is None else invocations, view, exit_code=int(has_failed))
 
 
 async def _invoke(
-    ctx: typer.Context,
-    function: AnyFunction,
-    text: str | None,
-    file: str,
-    event_type: str | None,
-    key: str | None,
-    *,
-    emit: bool,
+    ctx: typer.Context, function: AnyFunction, data: bytes, event_type: str | None, key: str | None, *, emit: bool
 ) -> local_invoke.Invocation:
-    data = _read(file) if text is None else text.encode(errors="surrogateescape")
     async with _process(ctx, emit=emit) as process:
         if emit:
             await runner.create_topics(process.require_bus(), [function], base.get_catalog(ctx).topic_settings.values())

@@ -128,11 +128,6 @@ async def list_topics(ctx: typer.Context) -> Result:
 
     Example:  sixfold topics list --json
     """
-    rows = await _describe_topics(ctx)
-    return Result(rows, _render_table(rows))
-
-
-async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
     consumed: dict[str, Sequence[str]] = {function.name: function.topics for function in base.functions(ctx)}
     async with base.process(ctx, events=()) as process:
         event_bus = process.require_bus()
@@ -147,7 +142,7 @@ async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
             rows += await asyncio.gather(
                 *(_describe_topic(event_bus, topics[name], consumed, waiting[name]) for name in batch)
             )
-        return rows
+    return Result(rows, _render_table(rows))
 
 
 async def _describe_topic(
