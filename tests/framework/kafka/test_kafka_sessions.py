@@ -75,10 +75,10 @@ async def test_a_call_that_holds_the_interpreter_lock_for_a_session_is_committed
     with capture_logs() as logs:
         async with waiting.member(kafka, group, [topic], 1) as consumer:
             member: Any = consumer
-            first_assignment = member.owned()
+            first_assignment = member.owned
             hold_lock()
             await waiting.eventually(
-                lambda: member.owned() is not first_assignment and member.is_ready, "the member has joined again"
+                lambda: member.owned is not first_assignment and member.is_ready, "the member has joined again"
             )
             hold_lock()
             await consumer.commit(offsets=offsets)

@@ -199,7 +199,7 @@ class _ThreadedListener:
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         """Tells the worker's listener about newly assigned partitions, and waits until it has handled them."""
-        await self._call(self._notify_assigned(partitions, self.consumer.owned()))
+        await self._call(self._notify_assigned(partitions, self.consumer.owned))
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
         """Tells the worker's listener about revoked partitions, and waits until it has finished with them."""
@@ -254,7 +254,7 @@ class ThreadedConsumer(_ThreadProxy):
         self.loop = asyncio.get_running_loop()
         await super().__aenter__()
         if self._listener is None:
-            self.buffer.clear(self.owned())
+            self.buffer.clear(self.owned)
         return self
 
     async def _fetch(self, wait_s: float) -> bool:
@@ -265,11 +265,6 @@ class ThreadedConsumer(_ThreadProxy):
         batches = await self._target.fetch_batches(wait_s)
         self.loop.call_soon_threadsafe(self.buffer.add, batches)
         return bool(batches)
-
-    def owned(self) -> frozenset[TopicPartition]:
-        """The partitions that the consumer owns, including those that it is taking over or releasing."""
-        owned: frozenset[TopicPartition] = self._target.owned
-        return owned
 
     async def fetch(self, *, records_max: int = 500, wait_s: float = 0.5) -> dict[TopicPartition, list[Record]]:
         """Returns the next records by partition. Waits up to `wait_s` for the first one."""

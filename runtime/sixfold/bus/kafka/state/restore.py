@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics
-from sixfold.bus.base import BusUnavailableError, Consumer, FatalBusError, Offsets, Record, TopicPartition
+from sixfold.bus.base import BusUnavailableError, Consumer, FatalBusError, Offsets, TopicPartition
 from sixfold.bus.kafka import leader_epochs, offsets, positions
 from sixfold.bus.kafka.client import aiokafka_internals, topic_versions
 from sixfold.bus.kafka.context import ClientContext
@@ -323,7 +323,9 @@ class Restorer:
         async for records in read_to_end(reader, until, records_max=BATCH_ROWS, stalled_s=stalled_s):
             started_s = self._context.clock.monotonic()
             log = TopicPartition(records[0].topic, records[0].partition)
-            self._apply_records(log, spans[log], reader, records)
+            span = spans[log]
+            checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.synced_ms, span.leader_epoch)
+            self._store.store(*log, checkpoint, {record.key or b"": record.value for record in records})
             progress.remaining.update(
                 {partition: max(0, span.end - reader.position(partition)) for partition, span in spans.items()}
             )
@@ -334,12 +336,6 @@ class Restorer:
             progress.remaining[log] = 0
             checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.as_of_ms, span.leader_epoch)
             self._store.store(*log, checkpoint, {})
-
-    def _apply_records(
-        self, log: TopicPartition, span: RestoreRange, reader: Consumer, records: Sequence[Record]
-    ) -> None:
-        checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.synced_ms, span.leader_epoch)
-        self._store.store(*log, checkpoint, {record.key or b"": record.value for record in records})
 
     async def sweep(self) -> None:
         """Deletes remaining rows of discarded replicas."""
