@@ -357,25 +357,21 @@ def _parse_response(response: httpx.Response, method: str, path: str) -> Any:
                 status=status,
             ) from error
     code, message = _parse_error_body(response)
+    error_type = RegistryError
     if status in (401, 403):
-        raise RegistryError(
+        message = (
             f"the schema registry rejected {request_line} with {status}: {message or 'no reason given'}; check "
-            "SIXFOLD_REGISTRY_USER and _PASSWORD, or _TOKEN",
-            status=status,
-            code=code,
+            "SIXFOLD_REGISTRY_USER and _PASSWORD, or _TOKEN"
         )
-    # Distinguishes a missing schema from an unknown path, which is also answered with 404.
-    if status == 404 and code >= 40400:
-        raise NotRegisteredError(message, status=status, code=code)
-    if status == 404:
-        raise RegistryError(
+    elif status == 404 and code >= 40400:  # a missing schema; an unknown path is also answered with 404
+        error_type = NotRegisteredError
+    elif status == 404:
+        message = (
             f"{request_line}: expected a schema registry, found none at this address (404); check SIXFOLD_REGISTRY_URL. "
-            f"For {EMBEDDED} give `sixfold up` that variable too, or add schema_registry to its --only",
-            status=status,
-            code=code,
+            f"For {EMBEDDED} give `sixfold up` that variable too, or add schema_registry to its --only"
         )
-    if status == 409:
-        raise IncompatibleError(message, status=status, code=code)
-    raise RegistryError(
-        f"the schema registry rejected {request_line} with {code or status}: {message}", status=status, code=code
-    )
+    elif status == 409:
+        error_type = IncompatibleError
+    else:
+        message = f"the schema registry rejected {request_line} with {code or status}: {message}"
+    raise error_type(message, status=status, code=code)
