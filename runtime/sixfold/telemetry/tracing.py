@@ -58,7 +58,7 @@ PROCESS = "process"
 """Operations: publishing an event, emitting an event that is published with others, handling records."""
 
 
-def to_span_attributes(values: Mapping[str, Value | None]) -> dict[str, Value]:
+def to_span_attributes(**values: Value | None) -> dict[str, Value]:
     """Replaces short keys such as `topic` by OpenTelemetry's attribute names. Omits None and empty strings."""
     return {ATTRIBUTE_NAMES[key]: value for key, value in values.items() if value is not None and value != ""}
 
@@ -211,13 +211,11 @@ class Tracing:
         values = {
             **self._build_attributes(PROCESS, record.topic, system, attributes),
             **to_span_attributes(
-                {
-                    "group": group,
-                    "partition": str(record.partition),
-                    "offset": record.offset,
-                    "key": None if record.key is None else record.key.decode(errors="replace"),
-                    "attempt": attempt,
-                }
+                group=group,
+                partition=str(record.partition),
+                offset=record.offset,
+                key=None if record.key is None else record.key.decode(errors="replace"),
+                attempt=attempt,
             ),
         }
         with self._start_consumer_span(record.topic, values, [attributes.traceparent], attributes) as span:
@@ -229,15 +227,13 @@ class Tracing:
         async def call_traced(events: Any, effects: Any) -> Any:
             topic = records[0].topic
             values = to_span_attributes(
-                {
-                    "system": system,
-                    "operation": PROCESS,
-                    "operation_type": PROCESS,
-                    "topic": topic,
-                    "group": group,
-                    "batch": len(records),
-                    "attempt": effects.attempt,
-                }
+                system=system,
+                operation=PROCESS,
+                operation_type=PROCESS,
+                topic=topic,
+                group=group,
+                batch=len(records),
+                attempt=effects.attempt,
             )
             parents = [_get_header(record, "traceparent") for record in records[:LINKS_MAX]]
             with self._start_consumer_span(topic, values, parents, None) as span:
@@ -245,7 +241,7 @@ class Tracing:
                 if effects.failures:
                     first = next(iter(effects.failures.values()))
                     self._record_error(span, first)
-                    span.set_attributes(to_span_attributes({"failed": len(effects.failures)}))
+                    span.set_attributes(to_span_attributes(failed=len(effects.failures)))
                 return result
 
         return call_traced
@@ -274,22 +270,20 @@ class Tracing:
         self, operation: str, topic: str, system: str, attributes: cloudevents.Attributes
     ) -> dict[str, Value]:
         return to_span_attributes(
-            {
-                "system": system,
-                "operation": operation,
-                "operation_type": operation,
-                "topic": topic,
-                "id": attributes.id,
-                "type": attributes.type,
-                "correlation": attributes.correlation_id or attributes.id,
-                "causation": attributes.causation_id,
-            }
+            system=system,
+            operation=operation,
+            operation_type=operation,
+            topic=topic,
+            id=attributes.id,
+            type=attributes.type,
+            correlation=attributes.correlation_id or attributes.id,
+            causation=attributes.causation_id,
         )
 
     def _record_error(self, span: Span, error: BaseException) -> None:
         span.record_exception(error)
         span.set_status(self._trace.StatusCode.ERROR, str(error))
-        span.set_attributes(to_span_attributes({"error": type(error).__qualname__}))
+        span.set_attributes(to_span_attributes(error=type(error).__qualname__))
 
     def _parse_traceparent(self, traceparent: str, tracestate: str = "") -> SpanContext | None:
         match = _TRACEPARENT.match(traceparent)
