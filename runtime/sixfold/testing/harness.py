@@ -734,12 +734,15 @@ class Harness:
                     return False
             if run.background is not None and await run.background.run_once():
                 return False
-            lag = await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
+            lag = await self._fetch_lag(run)
             if run.worker is None or any(lag.values()):
                 return False
             if self._has_faults and run.worker.count_backlog().keys() != lag.keys():
                 return False  # after a crash or a rebalance; the missing partitions may have retries
         return not self._has_work() and before == self._changes
+
+    async def _fetch_lag(self, run: runner.FunctionRunner) -> dict[TopicPartition, int]:
+        return await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
 
     def _has_work(self) -> bool:
         """Whether a worker starts, works or waits for a retry."""
@@ -754,11 +757,7 @@ class Harness:
     async def _describe(self) -> str:
         states = []
         for run in self._runners:
-            lag = sum(
-                (
-                    await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
-                ).values()
-            )
+            lag = sum((await self._fetch_lag(run)).values())
             activity = run.worker.get_activity() if run.worker is not None else None
             states.append(f"{run.function.name} has {lag} unhandled records ({activity})")
         return "; ".join(states)
