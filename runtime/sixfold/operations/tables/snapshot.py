@@ -51,7 +51,6 @@ class Snapshot:
         self.log_ids: Mapping[str, str] = {}
         self.problem = ""
         """Why the rows do not match the offsets."""
-        self._bus = bus
         self._tables = tables
         self._exporter = bus.open_state_exporter(name, tables)
 
