@@ -115,7 +115,8 @@ async def redrive(
         preview = ", ".join(map(str, result.incomplete[:10]))
         text += (
             f"; {len(result.incomplete)} stay ({preview}): a repeatable batch is sent whole, and other letters of theirs "
-            "were deleted or skipped, or lack their value and need --all"
+            "have expired, have failed too often, or lack their value"
+            + ("" if include_all else "; for the last case, try --all")
         )
     if result.sent and not out_of_order:
         text += f"\n{dead_letters.ORDER_NOTE} `sixfold dlq list {function}` then shows it again."

@@ -41,7 +41,7 @@ async def discard(bus: Bus, function: AnyFunction, offsets: Mapping[TopicPartiti
             for partition, originals in candidates.items():
                 numbers |= await _select_existing(bus, partition, originals, offsets[partition])
             if numbers:
-                await letters.drop(numbers)
+                await letters.drop(numbers, may_split_batches=True)
 
 
 async def _select_existing(

@@ -217,7 +217,8 @@ def build_plan(
         raise errors.UsageError(
             f"{function.name} has repeatable batches, and a rewind cannot keep their ids: the events from the new offsets "
             "on get other batches, also those of an unfinished one. Delete what the function has written for these events, "
-            "or accept that it is written twice, and add --new-batch-ids"
+            "or accept that it is written twice, and add --new-batch-ids. A batch can also have earlier events, whose rows "
+            "must stay: docs/guides/batches.md#rewind"
         )
     selected = _select_partitions(function, request, offsets)
     moves = []

@@ -55,8 +55,8 @@ class BlockerMonitor:
         """Adds a partition that is paused because more keys are at their limits than it can park. Call `update` first."""
         name = f"{partition.topic}:{partition.partition}"
         text = (
-            f"all keys of {name} wait, because more of them are behind than it can park ({keys_max}); raise the limits in "
-            "per_key=, or spread the keys over more partitions: docs/guides/rate-limits.md#too-many-keys-are-behind"
+            f"all keys of {name} wait, because more of them are behind than it can park ({keys_max}); if their calls "
+            "fail, fix the cause, and otherwise raise the limits in per_key=. More partitions prevent it: docs/guides/rate-limits.md#too-many-keys-are-behind"
         )
         crowded = Blocker(holds_all_keys=True, age_s=self._counters.parked_age_s, name=name, description=text)
         self._counters.blockers = sorted([crowded, *self._counters.blockers], reverse=True)[:BLOCKERS_MAX]

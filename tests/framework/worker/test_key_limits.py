@@ -164,7 +164,7 @@ def test_a_partition_with_more_keys_than_it_can_park_is_reported(tenants: int, i
             worker.update_gauges()
             description = worker.counters.blockers[0].description
             assert ("deliver.by-key:0 wait, because more of them are behind than it can" in description) is is_crowded
-            assert ("more partitions" in description) is is_crowded
+            assert ("More partitions" in description) is is_crowded
             assert worker.counters.blockers[0].age_s <= 5
 
     simulation.run(scenario())

@@ -192,7 +192,9 @@ async def test_a_batch_is_not_redriven_in_part() -> None:
         for copy in (await harness.records(archive.dead_letter_topic))[3:5]:  # as after a crash on Kafka
             await harness.publish_records(NewRecord(copy.topic, copy.value, copy.key, [*copy.headers, ("copy", b"")]))
         async with DeadLetters(harness.bus, archive) as letters:
-            await letters.drop([1])
+            with pytest.raises(errors.UsageError, match=r"found that 0 would stay.*ctx\.fail"):
+                await letters.drop([1])
+            await letters.drop([1], may_split_batches=True)  # as a rewind does
         sink.calls.clear()
 
         result = await redrive(harness, archive, None)
