@@ -22,11 +22,13 @@ def list_public_members(cls: type) -> set[str]:
 def test_a_context_shows_only_what_a_handler_needs() -> None:
     descriptions = {"attributes", "data_dir", "event_id", "is_last_attempt", "key", "record", "row_key"}
     actions = {"emit", "reply", "schedule", "table", "unschedule", "window"}
-    assert list_public_members(Context) == COMMON_MEMBERS | descriptions | actions
+    refusals = {"batch_id"}  # it stops the function; an AttributeError would make each record a dead letter
+    assert list_public_members(Context) == COMMON_MEMBERS | descriptions | actions | refusals
 
 
 def test_a_batch_context_shows_only_what_a_handler_needs() -> None:
-    assert list_public_members(BatchContext) - list_public_members(Sequence) == COMMON_MEMBERS | {"fail", "records"}
+    own_members = list_public_members(BatchContext) - list_public_members(Sequence)
+    assert own_members == COMMON_MEMBERS | {"batch_id", "fail", "records"}
 
 
 @pytest.mark.parametrize("mode", ["in_place", "topic"])

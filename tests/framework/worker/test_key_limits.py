@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import Batch, Breaker, Context, PerKey, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import TopicPartition, TopicSpec, offset_metadata
@@ -60,7 +61,7 @@ def test_others_pass_floods_that_need_all_slots_and_a_flood_gets_its_limits(call
             assert endpoints.starts["other"]
             await harness.stop()
             harness.start()
-            await harness.until_idle(600)
+            await harness.until_idle(10 * HANG_TIMEOUT_S)
         flood = endpoints.starts["flood"]
         assert sorted(number for _, number in flood) == list(range(600))
         assert 0.9 < 600 / (flood[-1][0] - flood[0][0]) / calls_per_s < 1.02
@@ -73,7 +74,7 @@ def test_keys_take_free_slots_in_turns() -> None:
         endpoints = Endpoints(PerKey(concurrency=2), concurrency=2)
         async with endpoints.open_harness() as harness:
             await harness.publish(*(hook for key in "abc" for hook in list_hooks(key, 20, call_s=1)), topic="hooks")
-            await harness.until_idle(600)
+            await harness.until_idle(10 * HANG_TIMEOUT_S)
         ends_s = [starts[-1][0] for starts in endpoints.starts.values()]
         assert max(ends_s) - min(ends_s) <= 2
 
@@ -202,7 +203,7 @@ def test_only_a_later_event_of_the_original_key_prevents_a_redrive(later_key: st
 
 
 async def test_calls_of_a_plain_handler_overlap_in_threads() -> None:
-    barrier = threading.Barrier(3, timeout=30)
+    barrier = threading.Barrier(3, timeout=HANG_TIMEOUT_S)
 
     @function(on="hooks", key_by="tenant", concurrency=8, per_key=PerKey(concurrency=3))
     def deliver(hook: dict[str, Any]) -> None:
