@@ -139,7 +139,10 @@ def test_no_report_breaks_the_page_or_changes_a_metric_of_sixfold() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("command", [("run", "--workers", "2"), ("up", "--only", "iam")], ids=["run", "up"])
-def test_counts_of_all_kinds_of_handlers_are_summed_through_a_kill(sixfold: Sixfold, command: tuple[str, ...]) -> None:
+def test_counts_of_all_kinds_of_handlers_are_summed_through_a_kill(
+    sixfold: Sixfold, command: tuple[str, ...], request: pytest.FixtureRequest
+) -> None:
+    request.addfinalizer(lambda: sixfold.spawn("down"))
     sixfold.rewrite(APP)
     sixfold.create_topics(bus.TopicSpec(name="jobs", partitions=2))
     result = sixfold.spawn("--app", str(sixfold.app), *command, "--port", "0", "--detach")
