@@ -8,6 +8,7 @@ import threading
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.support.timeouts import HANG_TIMEOUT_S
@@ -18,6 +19,7 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.fetcher import Fetcher
 
 TOPICS = [TopicSpec(name="hooks", partitions=1)]
 
@@ -167,6 +169,22 @@ def test_a_partition_with_more_keys_than_it_can_park_is_reported(tenants: int, i
             assert ("deliver.by-key:0 wait, because more of them are behind than it can" in description) is is_crowded
             assert ("More partitions" in description) is is_crowded
             assert worker.counters.blockers[0].age_s <= 5
+
+    simulation.run(scenario())
+
+
+def test_a_flooding_key_is_parked_without_a_pause_of_its_partition() -> None:
+    async def scenario() -> None:
+        endpoints = Endpoints(PerKey(rate="1/s"))
+        limits = dataclasses.replace(LIMITS, backlog_records_max=20, fetch_records_max=1)
+        with mock.patch.object(Fetcher, "_pause", autospec=True, side_effect=Fetcher._pause) as pause:
+            async with endpoints.open_harness(limits=limits) as harness:
+                await harness.publish(*list_hooks("flood", 100), topic="hooks")
+                await harness.clock.sleep(5)
+                worker = harness.worker(endpoints.function)
+                worker.update_gauges()
+                assert worker.counters.parked_keys == 1
+                assert all(call.args[0] is not worker._fetcher for call in pause.call_args_list)
 
     simulation.run(scenario())
 
