@@ -15,6 +15,7 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.aws_lambda.reference import Reference, parse_reference
+from sixfold_functions.shared.aws import paging
 
 Result = Mapping[str, Any]
 """The members of a response, with times in Unix seconds. Members that are None are omitted."""
@@ -103,6 +104,11 @@ async def authorize_function(request: Request, reference: Reference, *, action: 
 
 def select_page[T](request: Request, items: Mapping[str, T], size_max: int = PAGE_SIZE) -> tuple[list[T], str | None]:
     """Returns the page that Marker and MaxItems select, and the next marker. `items` has the values by sort key."""
-    size = min(request.parameters.get("MaxItems", size_max), size_max)
-    keys = sorted(key for key in items if key > request.parameters.get("Marker", ""))
-    return [items[key] for key in keys[:size]], keys[size - 1] if len(keys) > size else None
+    page = paging.select_page(
+        items.items(),
+        token=request.parameters.get("Marker"),
+        size=min(request.parameters.get("MaxItems", size_max), size_max),
+        scope=request.call.operation,
+        invalid_token=AwsError("InvalidParameterValueException", "Marker is invalid; pass the last page's NextMarker"),
+    )
+    return page.items, page.next_token

@@ -135,18 +135,15 @@ def list_aliases(call: Call) -> Outcome:
         key_id = key.key_id
     else:
         authorization.authorize_without_key(call)
-    aliases = [
-        {
+    aliases = {
+        alias.alias: {
             "AliasName": alias.alias,
             "AliasArn": key_store.format_arn_prefix(call.region.name) + alias.alias,
             "TargetKeyId": alias.key_id,
             "CreationDate": keys.to_datetime(alias.created_at_ms),
             "LastUpdatedDate": keys.to_datetime(alias.changed_at_ms),
         }
-        for alias in sorted(
-            [*call.region.aliases.values(), *key_store.list_aws_aliases(call.region.name)],
-            key=lambda alias: alias.alias,
-        )
+        for alias in (*call.region.aliases.values(), *key_store.list_aws_aliases(call.region.name))
         if not key_id or alias.key_id == key_id
-    ]
+    }
     return Outcome(keys.paginate(call, aliases, "Aliases", default=50), arn)

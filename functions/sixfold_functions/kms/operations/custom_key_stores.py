@@ -33,7 +33,7 @@ def describe(call: Call) -> Outcome:
     check_exclusive(call.parameters, "CustomKeyStoreId", "CustomKeyStoreName")
     if call.get("CustomKeyStoreId") or call.get("CustomKeyStoreName"):
         raise not_found_error()
-    return Outcome(keys.paginate(call, [], "CustomKeyStores"))
+    return Outcome(keys.paginate(call, {}, "CustomKeyStores"))
 
 
 def change(call: Call) -> Outcome:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -163,13 +163,13 @@ def list_grants(call: Call) -> Outcome:
     check_exclusive(call.parameters, "GranteePrincipal", "GranteeServicePrincipal")
     key = authorization.get_usable_key(call)
     filters = [("GrantId", "grant_id"), ("GranteePrincipal", "grantee")]
-    descriptions = [
-        _describe(call, candidate)
+    matching = [
+        candidate
         for candidate in call.region.grants.get(key.key_id, {}).values()
         if all(not call.get(name) or getattr(candidate, field) == call.get(name) for name, field in filters)
         and not call.get("GranteeServicePrincipal")
     ]
-    return Outcome(keys.paginate(call, descriptions, "Grants", default=50), key_store.format_key_arn(key))
+    return Outcome(_paginate(call, matching), key_store.format_key_arn(key))
 
 
 def list_retirable_grants(call: Call) -> Outcome:
@@ -177,18 +177,25 @@ def list_retirable_grants(call: Call) -> Outcome:
     authorization.authorize_without_key(call)
     check_exclusive(call.parameters, "RetiringPrincipal", "RetiringServicePrincipal")
     if call.get("RetiringServicePrincipal"):  # no grant has one
-        return Outcome(keys.paginate(call, [], "Grants"))
+        return Outcome(_paginate(call, []))
     if not call.get("RetiringPrincipal"):
         raise validation_error("Expected a RetiringPrincipal or a RetiringServicePrincipal")
     if not _PRINCIPAL.match(call.get("RetiringPrincipal")):
         raise AwsError("InvalidArnException", f"ARN is not valid: {call.get('RetiringPrincipal')}")
-    descriptions = [
-        _describe(call, candidate)
+    matching = [
+        candidate
         for grants in call.region.grants.values()
         for candidate in grants.values()
         if candidate.retiring == call.get("RetiringPrincipal")
     ]
-    return Outcome(keys.paginate(call, descriptions, "Grants", default=50))
+    return Outcome(_paginate(call, matching))
+
+
+def _paginate(call: Call, grants: Sequence[GrantChanged]) -> dict[str, Any]:
+    """Returns a response with one page of `grants`, oldest first."""
+    by_age = {f"{grant.created_at_ms:015}/{grant.grant_id}": grant for grant in grants}
+    page = keys.paginate(call, by_age, "Grants", default=50)
+    return {**page, "Grants": [_describe(call, grant) for grant in page["Grants"]]}
 
 
 def _describe(call: Call, grant: GrantChanged) -> dict[str, Any]:

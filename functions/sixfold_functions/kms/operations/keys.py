@@ -127,13 +127,14 @@ def to_material_id(version: str) -> str:
     return version + version
 
 
-def paginate(call: Call, items: Sequence[Any], member: str, *, default: int = 100) -> dict[str, Any]:
+def paginate(call: Call, items: Mapping[str, Any], member: str, *, default: int = 100) -> dict[str, Any]:
     """Returns a response with the page of `items` that the request's `Limit` and `Marker` select.
 
-    The page is in the field named `member`, in the order of `items`. Raises AwsError if the marker is invalid.
+    The page is in the field named `member`, in the order of the keys of `items`. An item's key must not depend on other
+    items. Raises AwsError if the marker is invalid.
     """
     page = paging.select_page(
-        ((f"{index:09}", item) for index, item in enumerate(items)),
+        items.items(),
         token=call.get("Marker"),
         size=call.get("Limit") or default,
         scope=member,
@@ -315,12 +316,11 @@ def describe_key(call: Call) -> Outcome:
 def list_keys(call: Call) -> Outcome:
     """Handles ListKeys, sorted by id."""
     authorization.authorize_without_key(call)
-    keys = [
-        {"KeyId": key.key_id, "KeyArn": key_store.format_key_arn(key)}
-        for key in sorted(call.region.keys.values(), key=lambda key: key.key_id)
-    ]
+    keys = {
+        key_id: {"KeyId": key_id, "KeyArn": key_store.format_key_arn(key)} for key_id, key in call.region.keys.items()
+    }
     lists_own_keys = "SELF" in (call.get("ResourceOwners") or ["SELF"])  # no other account shares keys
-    return Outcome(paginate(call, keys if lists_own_keys else [], "Keys"))
+    return Outcome(paginate(call, keys if lists_own_keys else {}, "Keys"))
 
 
 def enable_key(call: Call) -> Outcome:
@@ -359,7 +359,7 @@ def untag_resource(call: Call) -> Outcome:
 def list_tags(call: Call) -> Outcome:
     """Handles ListResourceTags."""
     key = authorization.get_usable_key(call)
-    tags = [{"TagKey": name, "TagValue": value} for name, value in key.tags.items()]
+    tags = {name: {"TagKey": name, "TagValue": value} for name, value in key.tags.items()}
     return Outcome(paginate(call, tags, "Tags", default=50), key_store.format_key_arn(key))
 
 

@@ -124,15 +124,16 @@ def list_rotations(call: Call) -> Outcome:
     """
     key = authorization.get_usable_key(call)
     include_all = call.get("IncludeKeyMaterial") == "ALL_KEY_MATERIAL"
-    rotations = [
-        keys.format_material(
+    # A version keeps its position: only pending material can be removed, and that is the last.
+    rotations = {
+        f"{position:09}": keys.format_material(
             key,
             version,
             is_missing_in_replica=bool(multi_region.list_regions_missing_version(call.service.key_store, key, version)),
         )
-        for version in (key.version_metadata if key.spec == key_types.SYMMETRIC else ())
+        for position, version in enumerate(key.version_metadata if key.spec == key_types.SYMMETRIC else ())
         if include_all or key_store.get_version_metadata(key, version).kind
-    ]
+    }
     return Outcome(keys.paginate(call, rotations, "Rotations"), key_store.format_key_arn(key))
 
 
