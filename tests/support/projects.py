@@ -66,3 +66,12 @@ async def store_version(
         configuration=Configuration(runtime=runtime),
         created_at_ms=0,
     )
+
+
+PRIVATE = {
+    *(".env", ".sixfold/kms/root", "a [1]/.env.local", "a [1]/__pycache__/b.pyc"),
+    *("env/pyvenv.cfg", "old/formats.json", "old/run/a", "old/kms/root"),
+}
+PUBLIC = {"app.py", ".env.example", "a [1]/b", "environment/run/a"}
+LEFT_OUT = "Left out: .env, .sixfold, env, old, a [1]/.env.local\n"
+"""Files that no command ships, similar ones that each command ships, and the message about the former."""

@@ -28,6 +28,7 @@ from sixfold_functions.serverless import client
 from sixfold_functions.serverless.catalog import ForeignCatalogError, find_controller
 from sixfold_functions.serverless.kubernetes import images
 from sixfold_functions.serverless.release import env_file, view
+from sixfold_functions.shared import private_paths
 from sixfold_functions.shared.aws import frame
 
 if TYPE_CHECKING:
@@ -167,8 +168,7 @@ async def _pack(process: Process, file: Path, env_files: Sequence[Path]) -> Arch
         raise ForeignCatalogError(controller)
     with Wait(f"packing {file.parent}"):
         archive = await asyncio.to_thread(client.pack, file, excluded=[process.data_dir, *env_files])
-    if archive.left_out:
-        output.errors.print(f"Left out: {', '.join(archive.left_out)}", markup=False, highlight=False, soft_wrap=True)
+    private_paths.report(archive.left_out)
     return archive
 
 

@@ -170,8 +170,8 @@ def iter_files(
     """Yields the relative paths of the files and links in the directory `root` and its subdirectories, sorted by name.
 
     Skips `.git` directories, and files for which `is_selected(path)` is false. Calls `check()` for each entry. `below`
-    is the subdirectory to start in. With `empty_directories`, also yields each selected directory in which nothing is
-    selected. Raises PackError.
+    is the subdirectory to start in. With `empty_directories`, `is_selected` selects directories too, and each one in
+    which nothing is selected is yielded. Raises PackError.
     """
     entries = list(islice(os.scandir(root / below), DIRECTORY_MAX + 1))
     if len(entries) > DIRECTORY_MAX:
@@ -180,13 +180,13 @@ def iter_files(
         check()
         path = f"{below}/{entry.name}" if below else entry.name
         if entry.is_dir(follow_symlinks=False):
-            if entry.name == ".git":
+            if entry.name == ".git" or (empty_directories and not is_selected(path)):
                 continue
             children = iter_files(root, is_selected, check, path, empty_directories=empty_directories)
             if first_child := next(children, None):
                 yield first_child
                 yield from children
-            elif empty_directories and is_selected(path):
+            elif empty_directories:
                 yield path
         elif not is_selected(path):
             continue

@@ -132,6 +132,7 @@ CMD ["run"]
 _GITIGNORE = """\
 # Events, state and credentials of local runs
 .sixfold/
+.env
 .venv/
 .pytest_cache/
 __pycache__/
@@ -140,7 +141,10 @@ dist/
 
 _DOCKERIGNORE = """\
 .git
-.sixfold
+**/.sixfold
+**/.env
+**/.env.*
+**/.envrc
 .venv
 **/__pycache__
 """

@@ -337,5 +337,6 @@ def test_a_bomb_is_rejected_before_it_fills_memory_or_disk(tmp_path: Path) -> No
 def test_a_revision_is_packed_without_what_tools_left(tmp_path: Path) -> None:
     names = ".git/HEAD", "__pycache__/a.pyc", "bin/__pycache__/b.pyc", "bin/run", "appspec.yml"
     write_files(tmp_path / "web", dict.fromkeys(names, HEAD.decode()))
-    assert bundle.pack(tmp_path / "web", tmp_path / "a.tar.gz") == 2
+    private = bundle.find_private(tmp_path / "web", "appspec.yml", tmp_path / "data")
+    assert bundle.pack(tmp_path / "web", tmp_path / "a.tar.gz", private) == 2
     assert bundle.inspect(tmp_path / "a.tar.gz", "appspec.yml").paths == {"appspec.yml", "bin", "bin/run"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import os
 import re
 import subprocess
 import types
@@ -17,6 +18,7 @@ from rich.console import Console
 from structlog.testing import capture_logs
 from tests.cloud.deploy.local_system import System, build_request, hooks, wait_for_pid, write_files
 from tests.framework.cli.commands import Sixfold, running
+from tests.support import projects
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
 
@@ -200,6 +202,22 @@ async def test_a_directory_has_the_name_of_its_commit_only_without_changes(syste
     assert (await run_json(system, *create))["revision"] == head.strip()
     (directory / "new").write_text("not committed")
     assert (await run_json(system, *create))["revision"] != head.strip()
+
+
+async def test_a_directory_is_deployed_without_private_files_unless_its_appspec_names_them(
+    system: System, tmp_path: Path
+) -> None:
+    await system.start_agent("private-1", "private")
+    files = "[{source: /, destination: /web}, {source: .env.production, destination: /web}]"
+    shipped = {*projects.PUBLIC, ".gitignore", "target/CACHEDIR.TAG", "target/app", ".env.production", "appspec.yml"}
+    directory = write_files(tmp_path / "web", dict.fromkeys([*projects.PRIVATE, *shipped], "target"))
+    write_files(directory, {"appspec.yml": f"version: 0.0\nos: linux\nfiles: {files}"})
+    os.mkfifo(directory / ".sixfold/pipe")
+    create = ("deploy", "create", "--group", "private", "--application", "web", "--directory", str(directory))
+    completed = await asyncio.to_thread(Sixfold(system.data_dir).run, *create)
+    assert (completed.returncode, projects.LEFT_OUT in completed.stderr) == (0, True), completed.stderr
+    installed = system.directory("private-1") / "root" / "web"
+    assert {str(path.relative_to(installed)) for path in installed.rglob("*") if path.is_file()} == shipped
 
 
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:

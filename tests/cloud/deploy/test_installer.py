@@ -68,7 +68,7 @@ def test_empty_directories_are_packed_converted_and_installed(directory: StateDi
     files = "  - {source: logs, destination: /logs}\n  - {source: var, destination: /var}\n"
     source = write_files(tmp_path / "r", {"appspec.yml": f"version: 0.0\nos: linux\nfiles:\n{files}"})
     (source / "logs").mkdir(0o700)
-    (source / "var/cache/__pycache__").mkdir(parents=True)
+    (source / "var/cache/.git").mkdir(parents=True)
     bundle.pack(source, tmp_path / "a.tgz")
     convert_to_zip(tmp_path / "a.tgz", tmp_path / "a.zip")
     convert(tmp_path / "a.zip", tmp_path / "b.tgz")
@@ -235,7 +235,7 @@ def test_a_file_that_exists_already_is_rejected_overwritten_or_retained(
 
 
 CLASHES = [
-    (ALL + "  - source: a\n    destination: /srv/web\n", "`files` maps two sources to /srv/web/a"),
+    (ALL + "  - source: b/a\n    destination: /srv/web\n", "`files` maps two sources to /srv/web/a"),
     (ALL + "  - source: b/a\n    destination: /srv/web/a\n", "/srv/web/a would be a file and a directory"),
     ("  - {source: b/a, destination: /srv/a}\n  - {source: a, destination: /srv}\n", "/srv/a would be a file and a"),
     (ALL + "permissions:\n  - {object: /srv/web/a, pattern: x}\n", "/srv/web/a is a file; its permissions cannot"),

@@ -7,11 +7,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import structlog
+import structlog.testing
 from tests.cloud.deploy.local_system import write_files
 from tests.cloud.git import test_sizes
 from tests.cloud.git.cloud import Cloud
 from tests.framework.cli.commands import Sixfold
+from tests.support import projects
 
 from sixfold.auth import credentials
 from sixfold.errors import SixfoldError
@@ -191,12 +192,28 @@ def test_a_repository_is_created_from_a_directory_or_a_working_copy(cloud: Cloud
     assert "that are not committed" in " ".join(second.split())
 
 
+@pytest.mark.parametrize("is_added", [False, True])
+def test_private_files_are_in_neither_the_first_commit_nor_the_next(
+    cloud: Cloud, tmp_path: Path, is_added: bool
+) -> None:
+    directory = write_files(tmp_path / "site", dict.fromkeys([*projects.PRIVATE, *projects.PUBLIC], ""))
+    if is_added:
+        cloud.git("init", cwd=directory)
+        cloud.git("add", "--all", cwd=directory)
+    name = f"private-{is_added}"
+    with structlog.testing.capture_logs():
+        completed = Sixfold(cloud.system.data_dir).run("git", "create", name, "--directory", str(directory))
+    assert projects.LEFT_OUT in completed.stderr
+    assert set(cloud.git("ls-files", cwd=cloud.clone(name)).splitlines()) == projects.PUBLIC
+    assert cloud.git("add", "--all", "--dry-run", cwd=directory).strip() == ""
+
+
 @pytest.mark.parametrize(
     ("files", "message"),
     [
         ({}, "expected a directory"),
         ({".gitignore": "*"}, "expected files to commit"),
-        ({"a": "", ".sixfold/kms/root": "key"}, "must not be committed"),
+        ({".env": "", ".sixfold/kms/root": "key"}, "expected files to commit"),
         ({"HEAD": "ref: refs/heads/main\n", "objects/a": "", "refs/a": ""}, "found a bare repository"),
     ],
 )

@@ -152,6 +152,8 @@ class _PlanBuilder:
             self._add_directory(path, stat.S_IMODE(source.lstat().st_mode))
             return
         real_path = self._add_directory(posixpath.dirname(path)) / posixpath.basename(path)
+        if self._sources.get(real_path) == source:
+            return
         if first_source := self._sources.get(real_path):
             raise InstallError(f"`files` maps two sources to {path}; the first is {first_source.name}")
         if real_path in self._sources:

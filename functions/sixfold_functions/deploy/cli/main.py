@@ -9,6 +9,7 @@ import secrets
 import subprocess
 import sys
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -31,7 +32,7 @@ from sixfold_functions.deploy.cli.progress import (
     format_warnings,
 )
 from sixfold_functions.deploy.cli.shared import DeploymentArgument
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared import content_store, private_paths
 
 app = typer.Typer(
     no_args_is_help=True, help="Deployments to the instances of a group.", epilog="Example:  sixfold deploy list"
@@ -83,6 +84,7 @@ async def create(
     """
     from sixfold_functions.deploy.api import revisions
     from sixfold_functions.deploy.api.local import deployments
+    from sixfold_functions.deploy.revision import bundle
 
     if sum(map(bool, (directory, repository, github, s3))) != 1:
         raise UsageError("expected exactly one of --directory, --repository, --github and --s3")
@@ -100,7 +102,9 @@ async def create(
     name = commit or sha256 or revisions.format_revision_name(location)
     deployment_id = derive_deployment_id(secrets.token_hex())
     if directory:
-        artifact = await _store_directory(process, deployment_id, directory)
+        private = bundle.find_private(directory, appspec, process.data_dir)
+        private_paths.report(private_paths.summarize(private))
+        artifact = await _store_directory(process, deployment_id, directory, set(private))
         name = _read_clean_commit(directory) or artifact[:40]
     elif repository:
         artifact, name = await _store_commit(process, deployment_id, repository, commit or "HEAD")
@@ -147,11 +151,13 @@ def _build_location(github: str, commit: str, s3: str) -> dict[str, Any]:
     return {"revisionType": "S3", "s3Location": {"bucket": match[1], "key": match[2], "bundleType": kind}}
 
 
-async def _store_directory(process: Process, deployment_id: str, directory: Path) -> str:
+async def _store_directory(
+    process: Process, deployment_id: str, directory: Path, left_out: Collection[str] = ()
+) -> str:
     from sixfold_functions.deploy.revision import bundle
 
     with tempfile.NamedTemporaryFile(prefix="sixfold-deploy-") as file:
-        bundle.pack(directory, Path(file.name))
+        bundle.pack(directory, Path(file.name), left_out)
         objects = content_store.get_store(process.data_dir)
         return await objects.put(client.build_deployment_owner(deployment_id), Path(file.name))
 

@@ -6,15 +6,16 @@ does.
 
 from __future__ import annotations
 
+import contextlib
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
 from sixfold.errors import UsageError
 from sixfold_functions.deploy.revision import appspec, layout
-from sixfold_functions.shared import archive, yaml_document
+from sixfold_functions.shared import archive, private_paths, yaml_document
 from sixfold_functions.shared.archive import ArchiveError
 
 DOWNLOAD_BYTES_MAX = 1 << 30
@@ -34,8 +35,18 @@ class Contents:
     """Those of the AppSpec, and those about missing scripts that this deployment does not run."""
 
 
-def pack(directory: Path, target: Path) -> int:
-    """Packs `directory` into the archive `target`, without `.git` and `__pycache__`. Returns the number of files.
+def find_private(directory: Path, spec_name: str, data_dir: Path) -> list[str]:
+    """Returns the paths in `directory` that a revision must not have. A `source` of its AppSpec is not among them."""
+    sources: set[str] = set()
+    spec_paths = (directory / name for name in (spec_name, *appspec.FILE_NAMES))
+    if spec_path := next(filter(Path.is_file, spec_paths), None):
+        with contextlib.suppress(yaml_document.DocumentError):  # the deployment reports it
+            sources = {mapping.source for mapping in appspec.parse(spec_path.read_bytes()).files}
+    return list(private_paths.find(directory, data_dir, kept=sources))
+
+
+def pack(directory: Path, target: Path, left_out: Collection[str] = ()) -> int:
+    """Packs `directory` into the archive `target`, without `.git` and `left_out`. Returns the number of files.
 
     Empty directories are kept, and count as files. Raises UsageError if there are no files, or if a file cannot be
     deployed.
@@ -47,7 +58,7 @@ def pack(directory: Path, target: Path) -> int:
         target,
         bytes_max=archive.UNPACKED_BYTES_MAX,
         files_max=archive.MEMBERS_MAX,
-        is_selected=lambda path: "__pycache__" not in path.split("/"),
+        is_selected=lambda path: path not in left_out,
     )
     if not count:
         raise UsageError(f"{directory} contains no files to deploy")

@@ -29,7 +29,7 @@ def check(spec: AppSpec, types: Mapping[str, PathType]) -> None:
     for mapping in spec.files:
         for source, path in _iter_destinations(mapping, types):
             is_file = types.get(source) == "file"
-            if is_file and path in sources:
+            if is_file and sources.get(path, source) != source:
                 problem = f"`files` maps two sources to {path}, {sources[path]} and {source}; remove one of them"
                 raise DocumentError(spec.file, mapping.line, problem)
             if is_file:

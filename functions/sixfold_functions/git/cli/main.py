@@ -24,6 +24,7 @@ from sixfold_functions.git import bulk_push, credential_helper, reflog
 from sixfold_functions.git.cli import ssh_keys, working_copy
 from sixfold_functions.git.review.cli import protections
 from sixfold_functions.git.storage.repositories import GitRepositories
+from sixfold_functions.shared import private_paths
 
 app = typer.Typer(
     no_args_is_help=True, help="Git repositories over HTTP and SSH.", epilog="Example:  sixfold git create web"
@@ -83,7 +84,7 @@ async def create(
     """
     if directory is not None:
         changes = _build_operator_config(process.data_dir, _require_gateway_url(process.data_dir), name)
-        await asyncio.to_thread(working_copy.prepare, directory, branch, process.data_dir)
+        private_paths.report(await asyncio.to_thread(working_copy.prepare, directory, branch, process.data_dir))
     await _call_api(
         process, "CreateRepository", repositoryName=name, defaultBranchName=branch, fastForwardOnly=fast_forward_only
     )

@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold.files import text_files
-from sixfold.supervisor import formats
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.shared import archive
+from sixfold_functions.shared import archive, private_paths
 
 if TYPE_CHECKING:
     from dulwich.ignore import IgnoreFilter
@@ -24,9 +23,6 @@ UNPACKED_BYTES_MAX = 250 << 20
 """Both sizes are the limits of AWS Lambda."""
 FILES_MAX = 50_000
 _PROJECT_FILES = ("requirements.txt", "pyproject.toml", "pylock.toml", "Pipfile", "setup.py", ".git")
-_LEFT_OUT_MAX = 20
-_NEVER_NEEDED = re.compile(r"\.(git|hg|DS_Store|\w+_cache)|__pycache__")
-_NEVER_PACKED = re.compile(r"\.(sixfold|env|env\..*|envrc|tox|nox|hypothesis|terraform)|.*\.pyc")
 _RELATIVE_IMPORT = re.compile(rb"^\s*from\s+\.", re.MULTILINE)
 
 
@@ -43,8 +39,8 @@ class Archive(NamedTuple):
 def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Path] = ()) -> Archive:
     """Packs the project of the Python file `entry_point`. Blocks. Raises BuildError.
 
-    Left out are the paths in `excluded`, untracked files that `.gitignore` names, Git's own files, `.env`, caches,
-    virtual environments and Sixfold's data directories. A link is kept, and must lead to something in the project.
+    Left out are the paths in `excluded`, untracked files that `.gitignore` names, caches, and what `private_paths`
+    lists. A link is kept, and must lead to something in the project.
 
     Pass the directory `root` of a commit or an artifact. Nothing above it is read, and all its files count as tracked.
     """
@@ -66,10 +62,7 @@ def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Pa
         raise BuildError(f"cannot pack the project of {entry_point}: {error}") from error
     if len(data) > PACKED_BYTES_MAX:
         raise _too_large_error(directory, sizes, f"{PACKED_BYTES_MAX >> 20} MiB after compression")
-    left_out = walker.left_out
-    if len(left_out) > _LEFT_OUT_MAX:
-        left_out[_LEFT_OUT_MAX:] = [f"and {len(left_out) - _LEFT_OUT_MAX} more"]
-    return Archive(data, name, tuple(left_out))
+    return Archive(data, name, private_paths.summarize(walker.left_out))
 
 
 def find_project(entry_point: Path, root: Path | None = None) -> Path:
@@ -147,13 +140,6 @@ def _is_ignored(path: Path, filters: _Filters, *, is_directory: bool) -> bool:
     return False
 
 
-def _is_generated(directory: Path) -> bool:
-    """Returns whether `directory` is a virtual environment, a cache or a data directory of Sixfold."""
-    if (directory / formats.FILE).exists() and (directory / "run").is_dir():
-        return True
-    return any((directory / marker).exists() for marker in ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"))
-
-
 class _Walker:
     """Lists the files and links of a project that are packed."""
 
@@ -191,7 +177,7 @@ class _Walker:
                 self._tracked |= _list_tracked(directory)
             filters = _read_filter(directory) + filters
         for path in sorted(directory.iterdir()):
-            if _NEVER_NEEDED.fullmatch(path.name):
+            if private_paths.is_clutter(path.name):
                 continue
             name = path.relative_to(self._project).as_posix()
             is_directory = path.is_dir() and not path.is_symlink()
@@ -203,11 +189,8 @@ class _Walker:
             yield from self._walk(path, filters, is_ignored=is_match) if is_directory else (path,)
 
     def _is_never_packed(self, path: Path) -> bool:
-        return (
-            bool(_NEVER_PACKED.fullmatch(path.name))
-            or path in self._excluded
-            or (path.is_dir() and _is_generated(path))
-        )
+        is_cache = path.suffix == ".pyc" or (path / "CACHEDIR.TAG").exists()
+        return is_cache or path in self._excluded or private_paths.is_private(path)
 
     def _check(self, path: Path, name: str) -> None:
         if not path.is_symlink():

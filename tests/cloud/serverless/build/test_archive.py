@@ -9,7 +9,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from tests.support.projects import write_files
+from tests.support.projects import PRIVATE, PUBLIC, write_files
 
 from sixfold.process import Process
 from sixfold_functions.serverless.build import archive, objects
@@ -86,6 +86,8 @@ def test_secrets_environments_and_data_are_never_packed(tmp_path: Path) -> None:
     names = [".env", "a/.env.local", ".git/config", "env/pyvenv.cfg", "__pycache__/a", ".mypy_cache/a", ".sixfold/a"]
     write_files(tmp_path, dict.fromkeys([*names, "old/formats.json", "old/run/a", "state/a", "app.py"], ""))
     assert list_names(archive.pack(tmp_path / "app.py", excluded=[tmp_path / "state"])) == {"app.py"}
+    shop = write_files(tmp_path / "shop", dict.fromkeys([*PRIVATE, *PUBLIC], ""))
+    assert list_names(archive.pack(shop / "app.py")) == PUBLIC
 
 
 def test_the_bytes_depend_only_on_content_executable_bits_and_links(tmp_path: Path) -> None:
