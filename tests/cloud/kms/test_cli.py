@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import functools
 import os
 import stat
@@ -96,6 +97,35 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
         assert "AccessDeniedException" in await asyncio.to_thread(sixfold.run_ok, "audit", "tail", "--json")
         status = await run_json("kms", "status")
         assert (status["root"]["seal"], status["keys"], status["aliases"]) == ("key-file", 2, 2)
+
+
+async def test_decrypt_returns_what_encrypt_got_and_no_file_keeps_it(sixfold: Sixfold, tmp_path: Path) -> None:
+    run_ok = functools.partial(asyncio.to_thread, sixfold.run_ok)
+    run_failing = functools.partial(asyncio.to_thread, sixfold.run_failing)
+    plain, blob, printed, result = (tmp_path / name for name in ("plain", "blob", "printed", "result"))
+    options = ("--key", "alias/a", "--context", "app=web", "--region", "eu-north-1")
+    marker = b"correct-horse-battery"
+    async with run_kms(buses.BusLocation("embedded:", sixfold.data_dir)) as system:
+        system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
+        await run_ok("kms", "create-key", "--alias", "alias/a", "--region", "eu-north-1")
+        for secret in (marker + b"\r\n", b"\0\xff" * 2048):
+            plain.write_bytes(secret)
+            await run_ok("kms", "encrypt", str(plain), *options, "--output", str(blob))
+            printed.write_text(await run_ok("kms", "encrypt", str(plain), *options))
+            for form in (str(blob), str(printed), printed.read_text().strip(), "-"):
+                await run_ok("kms", "decrypt", form, *options, "--output", str(result), text=printed.read_text())
+                assert result.read_bytes() == secret
+                result.unlink()
+        assert "empty" in await run_failing("kms", "encrypt", *options, code=2)
+        assert "too long" in await run_failing("kms", "encrypt", *options, code=2, text="x" * 4097)
+        await system.create_issuer()
+        await system.put_role("reader", [{"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*"}])
+        role = ("--role", "reader", "--token-file", write_secret(tmp_path, "token", system.token()))
+        assert "assumed-role/reader" in await run_failing("kms", "encrypt", *options, *role, code=1, text="x")
+        await system.wait_for_audit_record("Encrypt", "AccessDeniedException")
+    stored = b"".join(path.read_bytes() for path in sixfold.data_dir.rglob("*") if path.is_file())
+    assert marker not in stored
+    assert base64.b64encode(marker) not in stored
 
 
 def test_invalid_input_is_reported_and_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:

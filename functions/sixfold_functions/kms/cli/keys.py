@@ -1,11 +1,12 @@
-"""`sixfold kms …`: manages keys, and encrypts and decrypts data keys."""
+"""`sixfold kms …`: manages keys, and encrypts and decrypts secrets and data keys."""
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
+import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +15,7 @@ import typer
 from sixfold import errors, times
 from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
+from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
@@ -23,15 +25,17 @@ from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key.root_key import get_status
 
 if TYPE_CHECKING:
+    from sixfold_functions.iam.client import Credentials
     from sixfold_functions.kms import client
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Manage keys, and create and decrypt data keys.",
+    help="Manage keys, and encrypt and decrypt secrets and data keys.",
     epilog="Example:  sixfold kms create-key --alias alias/payments",
 )
 
 _KEY_EVENTS = (KeyChanged, AliasChanged, GrantChanged, KeyUsed)
+_INPUT_BYTES_MAX = 65_536
 
 RoleOption = Annotated[str | None, typer.Option("--role", help="Role to assume. Default: act as the operator.")]
 TokenOption = Annotated[Path | None, typer.Option("--token-file", help="File with the web identity token (JWT).")]
@@ -42,10 +46,8 @@ ContextOption = Annotated[
 RegionOption = Annotated[
     str, typer.Option(help="Region of the key. Set it to the region of your AWS clients, for example us-east-1.")
 ]
-OutOption = Annotated[
-    Path | None, typer.Option("--output", "-o", help="Write the plaintext key to this file (mode 0600).")
-]
-ShowOption = Annotated[bool, typer.Option("--show", help="Print the plaintext key in base64.")]
+OutOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write the plaintext to this file (mode 0600).")]
+ShowOption = Annotated[bool, typer.Option("--show", help="Print the plaintext in base64.")]
 
 
 for _command in (root_key.init, root_key.unseal, root_key.seal):
@@ -164,9 +166,58 @@ async def data_key(
 
 
 @command(app)
+async def encrypt(
+    ctx: typer.Context,
+    key: Annotated[str, typer.Option("--key", help="Key id, ARN or alias.")],
+    file: Annotated[str, typer.Argument(help="File with the plaintext. Default: standard input, or a prompt.")] = "-",
+    role: RoleOption = None,
+    token_file: TokenOption = None,
+    context: ContextOption = None,
+    region: RegionOption = key_store.REGION,
+    out: Annotated[Path | None, typer.Option("--output", "-o", help="Write the ciphertext blob to this file.")] = None,
+) -> Result:
+    """Encrypt a secret of up to 4,096 bytes, such as a password.
+
+    Without --output, the ciphertext blob is printed in base64. `sixfold kms decrypt` takes both forms.
+
+    Example:  sixfold kms encrypt password.txt --key alias/payments --context topic=payments --output password.enc
+    """
+    from sixfold_functions.kms.operations.encrypt import PLAINTEXT_BYTES_MAX
+    from sixfold_functions.shared.aws import gateway_client
+
+    encryption_context = parse_pairs("--context", context)
+    if file == "-" and sys.stdin.isatty():
+        with Wait(""):
+            plaintext = typer.prompt("Secret", hide_input=True, confirmation_prompt=True, err=True).encode()
+    else:
+        plaintext = _read_file(file)
+    if not 0 < len(plaintext) <= PLAINTEXT_BYTES_MAX:
+        raise errors.UsageError(
+            f"the plaintext is {'too long' if plaintext else 'empty'}, expected 1 to {PLAINTEXT_BYTES_MAX} bytes; "
+            "encrypt larger data with a key from `sixfold kms data-key`"
+        )
+    # The call goes to the gateway, because a request on the bus would store the plaintext in a topic.
+    credentials = await _open_session(ctx, role, token_file)
+    options = {
+        "region_name": region,
+        "aws_access_key_id": credentials.access_key_id,
+        "aws_secret_access_key": credentials.secret_access_key,
+        "aws_session_token": credentials.session_token,
+    }
+    parameters = {"KeyId": key, "Plaintext": plaintext, "EncryptionContext": encryption_context}
+    response = await gateway_client.call(base.get_settings(ctx).data_dir, "kms", "encrypt", options, **parameters)
+    text = base64.b64encode(response["CiphertextBlob"]).decode()
+    data = {"key_id": response["KeyId"], "ciphertext_blob": text}
+    if out is None:
+        return Result(data, text)
+    _write(out, response["CiphertextBlob"])
+    return Result(data, f"Encrypted {len(plaintext)} bytes into {out}.")
+
+
+@command(app)
 async def decrypt(
     ctx: typer.Context,
-    blob: Annotated[str, typer.Argument(help="Ciphertext blob: a file, or the content in base64.")],
+    blob: Annotated[str, typer.Argument(help="Ciphertext blob: a file, `-` for standard input, or base64.")],
     role: RoleOption = None,
     token_file: TokenOption = None,
     context: ContextOption = None,
@@ -194,22 +245,28 @@ async def decrypt(
     return Result(data, f"Decrypted: {details}.")
 
 
-@asynccontextmanager
+@contextlib.asynccontextmanager
 async def _kms(
     ctx: typer.Context, role: str | None, token_file: Path | None, region: str
 ) -> AsyncIterator[client.KmsClient]:
-    """Opens a client that acts as a role or as the operator.
+    """Opens a client that acts as a role or as the operator."""
+    from sixfold_functions.kms import client
+
+    credentials = await _open_session(ctx, role, token_file)
+    async with base.process(ctx) as process, client.KmsClient(process.require_bus(), credentials, region=region) as kms:
+        yield kms
+
+
+async def _open_session(ctx: typer.Context, role: str | None, token_file: Path | None) -> Credentials:
+    """Returns credentials of a role or of the operator.
 
     The token is read from a file, because other users can see the command line.
     """
     if bool(role) != bool(token_file):
         raise errors.UsageError("--role and --token-file must be used together: the token is needed to assume the role")
     from sixfold_functions.iam.client import open_session
-    from sixfold_functions.kms import client
 
-    credentials = await open_session(base.get_settings(ctx).data_dir, role=role or "", token_file=token_file)
-    async with base.process(ctx) as process, client.KmsClient(process.require_bus(), credentials, region=region) as kms:
-        yield kms
+    return await open_session(base.get_settings(ctx).data_dir, role=role or "", token_file=token_file)
 
 
 async def _load_key_store(process: Process) -> key_store.KeyStore:
@@ -228,12 +285,21 @@ def parse_pairs(option: str, arguments: list[str] | None) -> dict[str, str]:
     return pairs
 
 
+def _read_file(name: str) -> bytes:
+    """Reads a file, or the standard input for `-`. Stops at a size that KMS rejects. Raises UsageError."""
+    try:
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
+            return file.read(_INPUT_BYTES_MAX)
+    except OSError as error:
+        raise errors.UsageError(f"cannot read {name}: {error.strerror}; expected a file") from error
+
+
 def _read_blob(text: str) -> bytes:
-    if os.path.isfile(text):  # never raises: base64 may be too long for a path
-        try:
-            return Path(text).read_bytes()
-        except OSError as error:
-            raise errors.UsageError(f"cannot read {text}: {error.strerror}") from error
+    if text == "-" or os.path.exists(text):  # never raises: base64 may be too long for a path
+        content = _read_file(text)
+        with contextlib.suppress(ValueError):  # a binary blob begins with a byte that base64 lacks
+            return base64.b64decode(b"".join(content.split()), validate=True)
+        return content
     try:
         return base64.b64decode(text, validate=True)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""Calls an AWS API of the running gateway as the operator. Commands use it for IAM, which only the gateway serves."""
+"""Calls an AWS API of the running gateway. Commands use it for operations that only the gateway serves."""
 
 from __future__ import annotations
 
@@ -22,20 +22,27 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 60.0
 
 
-async def call(data_dir: Path, service: str, method: str, /, **parameters: Any) -> dict[str, Any]:
+async def call(
+    data_dir: Path, service: str, method: str, client_options: Mapping[str, str] | None = None, /, **parameters: Any
+) -> dict[str, Any]:
     """Calls boto3's `method` of `service`, and returns the response with all pages.
 
-    A parameter that is None is omitted. Raises UsageError if no gateway runs or a parameter is malformed, and
-    SixfoldError if the call is rejected or fails.
+    The caller is the operator, unless `client_options` has other credentials for boto3's client. A parameter that is
+    None is omitted. Raises UsageError if no gateway runs or a parameter is malformed, and SixfoldError if the call is
+    rejected or fails.
     """
     from botocore.exceptions import BotoCoreError, ClientError, ParamValidationError  # slow to import
 
     url = system_file.require_gateway_url(data_dir)
-    token = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
+    options = client_options or {
+        "region_name": account.REGION,
+        "aws_access_key_id": credentials.BOOTSTRAP.removesuffix(".token"),
+        "aws_secret_access_key": credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP),
+    }
     arguments = {name: value for name, value in parameters.items() if value is not None}
     try:
         with Wait(f"waiting for the gateway at {url}"):
-            client = await asyncio.to_thread(_create_client, service, url, token)
+            client = await asyncio.to_thread(_create_client, service, url, options)
             if url.startswith("https:"):
                 context = trust.create_context(url, data_dir)
                 client.meta.events.register("before-send", functools.partial(_send_over_tls, context))
@@ -53,19 +60,12 @@ async def call(data_dir: Path, service: str, method: str, /, **parameters: Any) 
     return response
 
 
-def _create_client(service: str, url: str, token: str) -> Any:
+def _create_client(service: str, url: str, options: Mapping[str, str]) -> Any:
     import botocore.config
     import botocore.session
 
     config = botocore.config.Config(retries={"total_max_attempts": 1}, proxies={}, ignore_configured_endpoint_urls=True)
-    return botocore.session.Session().create_client(
-        service,
-        endpoint_url=url,
-        region_name=account.REGION,
-        aws_access_key_id=credentials.BOOTSTRAP.removesuffix(".token"),
-        aws_secret_access_key=token,
-        config=config,
-    )
+    return botocore.session.Session().create_client(service, endpoint_url=url, config=config, **options)
 
 
 def _send_over_tls(context: ssl.SSLContext, request: Any, **_: object) -> Any:
