@@ -44,6 +44,12 @@ class HomeClaimed(Event, topic="system.zones", key="claim_id"):
     generation: int
 
 
+class SystemSealed(Event, topic="system.zones", key="seal_id"):
+    """An operator has sealed the root key. Each zone seals its copy once, when it reads this."""
+
+    seal_id: str
+
+
 class ZoneSyncRequested(Event, topic="system.zones", key="subject"):
     """Asks each zone to run the processes that the stored definitions need."""
 

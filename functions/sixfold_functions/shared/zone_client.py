@@ -20,7 +20,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
+from sixfold_events.types.zones import HomeClaimed, SystemSealed, ZoneReported, ZoneSyncRequested
 
 TOPIC = TopicSpec(name="system.zones", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 RESPONSE_TIMEOUT_S = 10.0
@@ -52,7 +52,7 @@ class Responses(NamedTuple):
 @functools.cache
 def _get_registry() -> TypeRegistry:
     """A registry imports fastavro, which most commands do not need."""
-    return TypeRegistry([HomeClaimed, ZoneReported, ZoneSyncRequested])
+    return TypeRegistry([HomeClaimed, SystemSealed, ZoneReported, ZoneSyncRequested])
 
 
 def add_report(reports: dict[str, ZoneReported], event: Event) -> None:
@@ -78,9 +78,14 @@ def choose_claim(current: HomeClaimed | None, event: Event) -> HomeClaimed | Non
 
 async def load_home(bus: Bus) -> HomeClaimed | None:
     """Returns the claim of the home zone; None if it has never run. Raises BusError."""
+    return functools.reduce(choose_claim, await load_events(bus), None)
+
+
+async def load_events(bus: Bus) -> list[Event]:
+    """Returns the events of the topic, oldest first. Raises BusError."""
     events: list[Event] = []
     await reader.read_once(bus, _get_registry(), TOPIC.name, events.append)
-    return functools.reduce(choose_claim, events, None)
+    return events
 
 
 async def claim_home(process: Process, previous: HomeClaimed | None) -> HomeClaimed:
@@ -149,7 +154,7 @@ async def _follow_events(process: Process, offset: int) -> AsyncGenerator[Event]
                 yield event
 
 
-async def publish(process: Process, event: HomeClaimed | ZoneReported | ZoneSyncRequested) -> int:
+async def publish(process: Process, event: HomeClaimed | SystemSealed | ZoneReported | ZoneSyncRequested) -> int:
     """Publishes `event`, and returns its offset. Raises BusError."""
     record = publisher.create_record(event, source="/zones", clock=process.clock, partition=0)
     [position] = await process.require_bus().publish([record])

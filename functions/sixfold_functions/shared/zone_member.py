@@ -24,8 +24,9 @@ from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold.supervisor.zone_role import Reconcile, Role, list_names
 from sixfold_events import Event
-from sixfold_events.types.zones import HomeClaimed, ZoneReported, ZoneSyncRequested
+from sixfold_events.types.zones import HomeClaimed, SystemSealed, ZoneReported, ZoneSyncRequested
 from sixfold_functions.shared import home_files, zone_client
+from sixfold_functions.shared.root_key import unseal_secrets
 
 RESYNC_S = 60.0
 """Interval of reconciling without a request. A command may have ended between its definition and its request."""
@@ -92,6 +93,20 @@ class ZoneMember:
         await self._announce()
         while self._has_home_role() and self.role is not Role.HOME:  # the bus was slower than the lease
             await self._announce()
+
+        seals = [event for event in await zone_client.load_events(bus) if isinstance(event, SystemSealed)]
+        if seals:
+            # A new zone gets the root key only from an unsealed zone, or from a restore.
+            self._on_sealed(seals[-1], is_new_zone=own_generation is None)
+
+    def _on_sealed(self, event: SystemSealed, *, is_new_zone: bool = False) -> None:
+        """Seals this zone, unless it has obeyed `event` before. An operator may have unsealed it since then."""
+        path = self._process.data_dir / unseal_secrets.LAST_SEAL.pattern
+        if unseal_secrets.LAST_SEAL.read(path) == event.seal_id:
+            return
+        if not is_new_zone:
+            unseal_secrets.seal(self._process.data_dir)
+        unseal_secrets.LAST_SEAL.write(path, event.seal_id)
 
     async def _announce(self) -> None:
         report = self._build_report()
@@ -197,7 +212,9 @@ class ZoneMember:
         zone_client.add_report(self._reports, event)
         self._home = zone_client.choose_claim(self._home, event)
         self._store_home_url()
-        if isinstance(event, ZoneSyncRequested):
+        if isinstance(event, SystemSealed):
+            self._on_sealed(event)
+        elif isinstance(event, ZoneSyncRequested):
             self._update(received_offset=offset)
             if not event.is_probe:
                 self._requests.append(event)

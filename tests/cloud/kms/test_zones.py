@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.cloud.kms.local_system import run_kms
 from tests.cloud.kms.test_operations import NOW_MS, Kms
+from tests.framework.cli.commands import Sixfold
 from tests.support import buses
 from typer.testing import CliRunner
 
 from sixfold import errors, zones
 from sixfold.auth import credentials
+from sixfold.bus import open_bus
 from sixfold.cli.main import app
 from sixfold.clock import SystemClock
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.shared.root_key import file_format, replication, root_key, sync, vault
 from sixfold_functions.shared.root_key.root_key import Cost, RootKeyError
+from sixfold_functions.shared.zone_member import ZoneMember
 
 SECRET = b"s" * 32
 HOUR_MS = 3_600_000
@@ -115,6 +123,43 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
     secret.chmod(0o600)
     process.stopping.clear()
     await sync.run(process)  # ready again, though the home zone is away
+
+
+async def test_a_seal_reaches_each_zone_once_also_one_that_was_down(tmp_path, monkeypatch) -> None:
+    commands = {zone: Sixfold(tmp_path / zone) for zone in "abcd"}
+    for sixfold in commands.values():
+        root_key.create(sixfold.data_dir)
+
+    def list_sealed() -> str:
+        return "".join(zone for zone, sixfold in commands.items() if root_key.get_status(sixfold.data_dir).sealed)
+
+    @contextlib.asynccontextmanager
+    async def run_zone(zone: str):
+        for name, value in {**OTHER_ZONE, "SIXFOLD_ZONE": zone}.items():
+            monkeypatch.setenv(name, value)
+        process = Process(name="supervisor", data_dir=commands[zone].data_dir, registry=TypeRegistry([]), bus=bus)
+        member = ZoneMember(process, "127.0.0.1", "http://127.0.0.1:1")
+        await member.join()
+        task = asyncio.create_task(member.run(mock.AsyncMock(return_value=[]), mock.AsyncMock()))
+        yield
+        await cancel_and_wait(task, reraise=True)
+        await member.leave()
+
+    async with open_bus("embedded:", data_dir=commands["a"].data_dir) as bus:
+        async with run_zone("c"), run_zone("a"):
+            pass
+        async with run_zone("b"):
+            monkeypatch.setenv("SIXFOLD_ZONE", "a")
+            assert (await asyncio.to_thread(commands["a"].json, "kms", "seal"))["zones_away"] == ["c"]
+            assert list_sealed() == "ab"
+        for zone in "ab":
+            await asyncio.to_thread(commands[zone].json, "kms", "unseal")
+        async with run_zone("a"), run_zone("b"), run_zone("c"), run_zone("d"):  # d is new
+            assert list_sealed() == "c"
+
+    # The bus of this directory knows no zone.
+    assert "the others may be open" in await asyncio.to_thread(commands["d"].run_failing, "kms", "seal", code=1)
+    assert list_sealed() == "cd"
 
 
 def test_a_recorded_exchange_shows_no_secret_and_cannot_be_used_again(tmp_path: Path) -> None:

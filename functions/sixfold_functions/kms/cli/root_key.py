@@ -6,6 +6,7 @@ Secrets are read from files with mode 0600 or from prompts, never from the comma
 from __future__ import annotations
 
 import os
+import uuid
 from pathlib import Path
 from typing import Annotated
 
@@ -13,10 +14,12 @@ import typer
 
 from sixfold import clock as clocks
 from sixfold import errors, zones
+from sixfold.bus.base import BusError
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
+from sixfold_events.types.zones import SystemSealed
 from sixfold_functions.kms import epochs
 from sixfold_functions.shared.root_key import root_key, unseal_secrets, vault
 from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
@@ -95,22 +98,47 @@ async def unseal(ctx: typer.Context, passphrase_file: PassphraseOption = None, p
 
 @command()
 async def seal(ctx: typer.Context) -> Result:
-    """Seal the root key.
+    """Seal the root key, in all zones.
 
     Requests that need a key are rejected at once, until `unseal`. Within two seconds, all processes delete their keys
-    from memory.
+    from memory. A zone that is away seals itself when it returns.
 
     Example:  sixfold kms seal
     """
     data_dir = base.get_settings(ctx).data_dir
-    marker = unseal_secrets.get_marker_path(data_dir)
-    private_files.make_directory(marker.parent)
-    private_files.write_new(marker, b"")
-    unseal_secrets.drop(data_dir)
+    unseal_secrets.seal(data_dir)
+    message = "The root key is sealed, until `sixfold kms unseal`."
+    away: list[str] = []
+    if zones.is_multi_zone() or (data_dir / zones.HOME_FILE.pattern).exists():
+        away = await _seal_other_zones(ctx)
+        message = "The root key is sealed in each zone, until `sixfold kms unseal` there."
+    if away:
+        message += f" Zone {', '.join(away)} is away, and seals itself when it reaches the bus."
     with Wait("waiting until all processes have deleted their keys"):
         await clocks.SystemClock().sleep(vault.POLL_INTERVAL_S)
-    message = f"The root key is sealed, until `sixfold kms unseal`.{zones.format_local_note()}"
-    return Result({"sealed": True}, message)
+    return Result({"sealed": True, "zones_away": away}, message)
+
+
+async def _seal_other_zones(ctx: typer.Context) -> list[str]:
+    """Tells all zones to seal their root key. Returns those that have not confirmed it. Raises SixfoldError."""
+    from sixfold_functions.shared import zone_client
+
+    event = SystemSealed(seal_id=uuid.uuid4().hex)
+    try:
+        async with base.process(ctx, ()) as process:
+            if not await zone_client.load_reports(process.require_bus()):
+                raise BusError("no zone has run on this bus")
+            await zone_client.publish(process, event)
+            path = process.data_dir / unseal_secrets.LAST_SEAL.pattern
+            private_files.make_directory(path.parent)
+            unseal_secrets.LAST_SEAL.write(path, event.seal_id)
+            responses = await zone_client.probe(process)  # a zone responds after it has obeyed the event
+    except errors.SixfoldError as error:
+        raise errors.SixfoldError(
+            f"this zone is sealed, but the others may be open: {error}. Check --bus and repeat the command, or run it "
+            "in each zone"
+        ) from error
+    return [zone for zone in responses.away if zone != zones.get_name()]
 
 
 @command()

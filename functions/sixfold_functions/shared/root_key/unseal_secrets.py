@@ -17,16 +17,27 @@ from pathlib import Path
 
 from sixfold import platform
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold_functions.shared.root_key.seals.seal import RootKeyError, translate_file_errors
 
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 directory of the user's in it)
 """The preferred place. `$XDG_RUNTIME_DIR` differs between a login and a service of the same user."""
+LAST_SEAL = StateFile("members/_last-seal", str, on_damage="recreate")
+"""The id of the last `SystemSealed` that this zone has obeyed. No backup has it."""
 
 
 def get_marker_path(data_dir: Path) -> Path:
     """Returns the path of the file that marks the system as sealed, which means that nothing may open the root key."""
     return data_dir / "kms" / "sealed"
+
+
+def seal(data_dir: Path) -> None:
+    """Marks the root key of this zone as sealed, and deletes the secret that has unsealed it."""
+    marker = get_marker_path(data_dir)
+    private_files.make_directory(marker.parent)
+    private_files.write_new(marker, b"")
+    drop(data_dir)
 
 
 def get_secret_path(data_dir: Path) -> Path:
