@@ -262,12 +262,12 @@ def _decode[E: Event](process: Process, cls: type[E], record: Record) -> E | Non
 def lint_appspec(text: bytes, file: str, directory: Path) -> list[str]:
     """Checks an AppSpec strictly. Raises yaml_document.DocumentError.
 
-    Returns its warnings, and those about its scripts, as far as the revision's `directory` has them.
+    Returns its warnings, and those about its permissions and scripts, as far as the revision's `directory` has them.
     """
-    from sixfold_functions.deploy.revision import appspec, assumptions  # other commands need no YAML parser
+    from sixfold_functions.deploy.revision import appspec, assumptions, bundle  # other commands need no YAML parser
 
     spec = appspec.parse(text, file, strict=True)
-    warnings = list(spec.warnings)
+    warnings = [*spec.warnings, *bundle.check_directory(directory, spec)]
     paths = [directory / script.location for scripts in spec.hooks.values() for script in scripts]
     for path in filter(os.path.isfile, paths):
         with contextlib.suppress(OSError), path.open("rb") as stream:

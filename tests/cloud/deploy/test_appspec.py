@@ -55,7 +55,7 @@ def test_every_field_of_a_complete_appspec_is_parsed() -> None:
     assert files == [("", "/srv/web"), ("config/web.conf", "/etc/web")]
     assert spec.file_exists is appspec.FileExists.RETAIN
     (permission,) = spec.permissions
-    assert (permission.object, permission.pattern, permission.excepts) == ("/srv/web", "*.sh", ("private.sh",))
+    assert (permission.object, permission.pattern, *permission.excepts) == ("/srv/web", "*.sh", "private.sh")
     assert (permission.types, permission.mode, permission.owner) == (("file",), 0o755, "root")
     assert spec.hooks["ApplicationStop"] == (appspec.Script("scripts/stop.sh", 30, "root", 19),)
     assert spec.hooks["ValidateService"][0].timeout_s == 3600

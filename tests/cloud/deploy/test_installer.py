@@ -21,6 +21,7 @@ from tests.support import users
 from tests.support.examples import examples
 
 from sixfold.errors import SixfoldError
+from sixfold_functions.deploy import client
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
@@ -436,3 +437,99 @@ def test_a_star_stays_within_a_directory(
     assert {instruction.path for instruction in plan.instructions if isinstance(instruction, installer.Chmod)} == {
         f"{directory.root}/srv/web/{name}" for name in expected_names
     }
+
+
+def list_warnings(archive: Path, permissions: str) -> list[str]:
+    """Returns the warnings of a deployment, which `lint` must give too."""
+    text = f"version: 0.0\nos: linux\nfiles:\n{ALL}{permissions}"
+    bundle.pack(write_files(archive, {"appspec.yml": text}), archive.with_suffix(".tgz"))
+    warnings = list(bundle.inspect(archive.with_suffix(".tgz"), "appspec.yml").warnings)
+    assert client.lint_appspec(text.encode(), "appspec.yml", archive) == warnings
+    return warnings
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        *("conf", "conf/", "./conf", "conf/*", "conf/**", "c*", "/srv/web/conf/", "conf/prod/secret.env"),
+        *("./conf//prod/secret.env", "/srv/web/conf/prod/secret.env", "**/*.env", "conf/**/prod"),
+    ],
+)
+def test_an_except_protects_a_file_however_its_path_is_written(
+    directory: StateDirectory, tmp_path: Path, pattern: str
+) -> None:
+    archive = revision(tmp_path / "r", "conf/prod/secret.env", "static/conf")
+    (archive / "conf/prod/secret.env").chmod(0o600)
+    permissions = f"permissions: [{{object: /srv/web/, except: ['{pattern}'], mode: 644, type: [file]}}]"
+    installer.install(directory, GROUP, spec(ALL, permissions), archive)
+    assert (directory.root / "srv/web/conf/prod/secret.env").stat().st_mode & 0o777 == 0o600
+    assert (directory.root / "srv/web/static/conf").stat().st_mode & 0o777 == 0o644
+    assert list_warnings(archive, permissions) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("object: /srv/web\n    except:\n    - conf\n    - '*.env'", "10: permissions: the `except` '*.env' matches"),
+        ("object: /srv/web\n    except: [/conf]", "8: permissions: the `except` '/conf' matches nothing"),
+        ("object: /srv/wbe", "7: permissions: /srv/wbe matches nothing"),
+        ("object: /srv/web\n    pattern: '*.env'", "7: permissions: /srv/web matches nothing"),
+        ("object: /srv/web/conf\n    type: [directory]", "7: permissions: /srv/web/conf matches nothing"),
+    ],
+)
+def test_a_rule_that_matches_nothing_is_reported_with_its_line(tmp_path: Path, rule: str, expected: str) -> None:
+    [warning] = list_warnings(revision(tmp_path / "r", "conf/a.env"), f"permissions:\n  - {rule}\n")
+    assert warning.startswith(f"appspec.yml:{expected}")
+
+
+@pytest.mark.parametrize("sources", [("private", "public"), ("public", "private")])
+def test_a_directory_with_two_sources_is_as_private_as_each(
+    directory: StateDirectory, tmp_path: Path, sources: tuple[str, str]
+) -> None:
+    archive = revision(tmp_path / "r", "private/a", "public/b")
+    (archive / "private").chmod(0o700)
+    files = "".join(f"  - {{source: {source}, destination: /web}}\n" for source in sources)
+    installer.install(directory, GROUP, spec(files), archive)
+    assert (directory.root / "web").stat().st_mode & 0o777 == 0o700
+
+
+INSTALLS = st.tuples(
+    st.sampled_from(["blue", "green", "main"]), st.sets(st.sampled_from(["a", "d/b", "d/e/c", "d/e/"]))
+)
+
+
+@examples(40)
+@example([("green", {"a"}), ("main", {"a"}), ("green", set()), ("main", set())])
+@example([("green", {"a"}), ("main", {"a"}), ("main", set())])
+@example([("green", {"d/e/"}), ("main", {"d/e/"}), ("green", set()), ("main", set())])
+@given(st.lists(INSTALLS, max_size=6))
+def test_a_group_deletes_only_what_it_still_owns(installs: list[tuple[str, set[str]]]) -> None:
+    """A file belongs to the group that installed it last. A name that ends with a slash is an empty directory."""
+    owners: dict[str, str] = {}
+    directories: dict[str, set[str]] = {}
+    with tempfile.TemporaryDirectory() as scratch:
+        (directory := StateDirectory(Path(scratch, "instance"))).create()
+        for number, (group, names) in enumerate(installs):
+            archive = create_tree(
+                Path(scratch, str(number)), {name: "directory" if name.endswith("/") else "file" for name in names}
+            )
+            installer.install(directory, group, spec(ALL, "file_exists_behavior: OVERWRITE\n"), archive)
+            owners = {name: owner for name, owner in owners.items() if owner != group}
+            owners |= {name: group for name in names if not name.endswith("/")}
+            directories[group] = {str(parent) for name in names for parent in Path("srv/web", f"{name}x").parents}
+            expected = {f"srv/web/{name}" for name in owners}.union(*directories.values(), {"srv", "srv/web"})
+            assert tree(directory) == expected - {"."}
+
+
+@pytest.mark.parametrize(("group", "stays"), [("green", True), ("main", False)])
+def test_a_file_in_two_manifests_of_an_older_agent_belongs_to_the_later_group(
+    directory: StateDirectory, tmp_path: Path, group: str, stays: bool
+) -> None:
+    overwriting = spec(ALL, "file_exists_behavior: OVERWRITE\n")
+    installer.install(directory, "green", overwriting, revision(tmp_path / "r", "a"))
+    os.utime(directory.plan("green"), (1, 1))
+    manifest = directory.cleanup_manifest("green").read_bytes()
+    installer.install(directory, "main", overwriting, tmp_path / "r")
+    directory.cleanup_manifest("green").write_bytes(manifest)
+    installer.undo(directory, group)
+    assert ("srv/web/a" in tree(directory)) == stays

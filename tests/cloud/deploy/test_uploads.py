@@ -104,6 +104,7 @@ def test_uploading_and_deploying_need_permissions_for_the_key(cloud: Cloud, s3: 
     deployer = cloud.caller({"Action": "codedeploy:*", "Resource": "*"}, {"Action": "s3:GetObject", "Resource": own})
     names = cloud.group()
     assert "s3:GetObject" in rejection(deployer.create_deployment, **names, revision=build_revision("other/a"))[1]
+    assert deployer.list_application_revisions(applicationName=names["applicationName"])["revisions"] == []
     deployer.create_deployment(**names, revision=build_revision("own/a"))
 
 

@@ -89,6 +89,8 @@ class Plan(msgspec.Struct, frozen=True):
     """The steps that install a revision on an instance, in order."""
 
     instructions: list[Instruction]
+    directories: list[str]
+    """The directories that the revision needs, also those that exist."""
 
 
 def build_plan(spec: AppSpec, archive: Path, root: Path, removed: Set[Path] = frozenset()) -> Plan:
@@ -103,8 +105,7 @@ def build_plan(spec: AppSpec, archive: Path, root: Path, removed: Set[Path] = fr
             raise InstallError(f"{spec.file}:{mapping.line}: a script has removed the source {mapping.source!r}")
         for source, path in _walk_sources(archive / mapping.source, mapping.destination, archive):
             builder.copy(source, path)
-    builder.add_permissions()
-    return Plan([*builder.instructions, *builder.permissions])
+    return builder.build()
 
 
 def _walk_sources(source: Path, destination: str, archive: Path) -> Iterator[tuple[Path, str]]:
@@ -138,12 +139,11 @@ class _PlanBuilder:
         self._root = root
         self._removed = removed
         self._new_directories: set[Path] = set()
-        self.instructions: list[Instruction] = []
-        self.permissions: list[Instruction] = []
+        self._permissions: list[Instruction] = []
         self._directories = {"/": root}
         """The real path of each directory, by its path in the AppSpec."""
         self._created: dict[str, Mkdir | Copy] = {}
-        """What the plan creates, by its path in the AppSpec."""
+        """What the plan creates, in order, by its path in the AppSpec."""
         self._sources: dict[Path, Path | None] = {}
         """The source of each real path in the plan; None for a directory."""
 
@@ -173,6 +173,8 @@ class _PlanBuilder:
 
     def _add_directory(self, path: str, mode: int = MODE_MASK) -> Path:
         """Plans the directory `path` and its parents, unless they exist. Returns its real path."""
+        if isinstance(planned := self._created.get(path), Mkdir):  # a private source must not become public
+            self._created[path] = Mkdir(planned.path, planned.mode & mode)
         if path in self._directories:
             return self._directories[path]
         real_path = self._add_directory(posixpath.dirname(path)) / posixpath.basename(path)
@@ -227,33 +229,36 @@ class _PlanBuilder:
             hint = "; run the agent as root" if os.geteuid() else ""
             raise InstallError(f"cannot install {path}: the agent may not write to {parent}{hint}")
         self._created[path] = instruction
-        self.instructions.append(instruction)
 
-    def add_permissions(self) -> None:
-        """Plans the AppSpec's permissions for the paths that the plan creates."""
+    def build(self) -> Plan:
+        """Returns the plan, with the AppSpec's permissions for the paths that it creates."""
         types: dict[str, layout.PathType] = {
             path: "directory" if isinstance(created, Mkdir) else "file" for path, created in self._created.items()
         }
         for path, permission in layout.assign_permissions(self._spec, types).items():
             self._set(permission, self._created[path])
+        directories = [str(path) for path, source in self._sources.items() if source is None]
+        return Plan([*self._created.values(), *self._permissions], directories)
 
     def _set(self, permission: Permission, created: Mkdir | Copy) -> None:
         if permission.owner or permission.group:  # first, because it clears the setuid bit
             chown = Chown(created.path, permission.owner, permission.group)
             if os.geteuid() != 0:
                 _resolve_owner(chown)
-            self.permissions.append(chown)
+            self._permissions.append(chown)
         if isinstance(created, Copy) and os.path.islink(created.source):
             return
         if permission.mode is not None:
-            self.permissions.append(Chmod(created.path, permission.mode))
+            self._permissions.append(Chmod(created.path, permission.mode))
         if permission.acls:
-            self.permissions.append(Setfacl(created.path, permission.acls))
+            self._permissions.append(Setfacl(created.path, permission.acls))
 
 
 # Install plans the new revision, removes the files of the last one, and then executes the plan.
 # After a crash: the manifest is written before the first path is created, so the next deployment knows what to remove.
 # A file that the plan overwrites is added only afterwards: until then it is not the deployment's.
+# A file belongs to the group that installed it last. A directory belongs to all groups that need it, and the last of
+# them removes it.
 # Removal is idempotent, and the old manifest is deleted only after everything in it is removed.
 
 _TEMPORARY_NAME = ".sixfold-new"
@@ -271,7 +276,7 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
     """
     for permission in spec.permissions:
         _check_permission(permission, f"{spec.file}:{permission.line}")
-    removed = _predict_removals(_read_manifest(directory, group_id))
+    removed = _predict_removals(_list_owned(directory, group_id))
     plan = build_plan(spec, archive, directory.root, removed)
     _check_file_systems(plan, removed)
     undo(directory, group_id)
@@ -280,7 +285,10 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
     private_files.replace(directory.plan(group_id), msgspec.json.encode(plan))
     creations = [instruction for instruction in plan.instructions if isinstance(instruction, Mkdir | Copy)]
     new_paths = [creation.path for creation in creations if not os.path.lexists(creation.path)]
-    _write_manifest(directory, group_id, new_paths)
+    others = _read_other_manifests(directory, group_id)
+    listed = {str(path) for paths in others.values() for path in paths}
+    shared = [path for path in plan.directories if path in listed and os.path.lexists(path)]
+    _write_manifest(directory, group_id, [*shared, *new_paths])
     created_paths = []
     try:
         for instruction in plan.instructions:
@@ -289,7 +297,10 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
                 created_paths.append(instruction.path)
     finally:
         if created_paths != new_paths:
-            _write_manifest(directory, group_id, created_paths)
+            _write_manifest(directory, group_id, [*shared, *created_paths])
+        taken = listed.intersection(created_paths)
+        for other_id, paths in others.items() if taken else ():
+            _write_manifest(directory, other_id, [str(path) for path in paths if str(path) not in taken])
     return plan
 
 
@@ -385,6 +396,20 @@ def _read_manifest(directory: StateDirectory, group_id: str) -> list[Path]:
     return [root / path.lstrip("/") for path in paths if path]
 
 
+def _read_other_manifests(directory: StateDirectory, group_id: str) -> dict[str, list[Path]]:
+    return {other: _read_manifest(directory, other) for other in directory.list_installed_groups() if other != group_id}
+
+
+def _list_owned(directory: StateDirectory, group_id: str) -> list[Path]:
+    """Returns the paths of the group's manifest that no other group owns or needs, oldest first."""
+    foreign: set[Path] = set()
+    for other, paths in _read_other_manifests(directory, group_id).items():
+        # Two manifests have the same file after a crash, or if an older agent wrote them.
+        is_later = directory.read_install_time_ns(other) >= directory.read_install_time_ns(group_id)
+        foreign.update(paths if is_later else filter(_is_directory, paths))
+    return [path for path in _read_manifest(directory, group_id) if path not in foreign]
+
+
 def _predict_removals(real_paths: list[Path]) -> set[Path]:
     """Returns the paths that `undo` would remove for this manifest. Changes nothing."""
     removed: set[Path] = set()
@@ -404,9 +429,10 @@ def _predict_removals(real_paths: list[Path]) -> set[Path]:
 def undo(directory: StateDirectory, group_id: str) -> None:
     """Removes the files and directories that the group's last Install created, newest first.
 
-    Keeps directories that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
+    Keeps what another group has taken over or needs too, and directories that are not empty. Does nothing if there is
+    no cleanup manifest, the file that lists these paths.
     """
-    real_paths = _read_manifest(directory, group_id)
+    real_paths = _list_owned(directory, group_id)
     # If a directory is missing, or a script has replaced it by a link, what is below it was not installed.
     ignore_missing = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
     for real_path in real_paths:  # the AppSpec's permissions may have closed a directory to the agent

@@ -117,9 +117,18 @@ class StateDirectory:
         """Returns the path of the cleanup manifest: the list of files that the last Install created."""
         return self._instructions / f"{group_id}-cleanup"
 
+    def list_installed_groups(self) -> list[str]:
+        """Returns the ids of the groups that have a cleanup manifest."""
+        return [path.name.removesuffix("-cleanup") for path in self._instructions.glob("*-cleanup")]
+
     def plan(self, group_id: str) -> Path:
         """Returns the path of the file that lists the steps of the group's last installation, for operators to read."""
         return self._instructions / f"{group_id}-install.json"
+
+    def read_install_time_ns(self, group_id: str) -> int:
+        """Returns when the group's last installation began; 0 if that is unknown."""
+        plan = self.plan(group_id)
+        return plan.stat().st_mtime_ns if plan.exists() else 0
 
     def find_last_install(self, group_id: str) -> Path | None:
         """Returns the revision directory of the last successful Install, or None."""

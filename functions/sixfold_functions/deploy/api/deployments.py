@@ -69,7 +69,7 @@ async def _create(request: Request) -> Result:
         return {"deploymentId": deployment_id}
     deployments = history.list_newest_first(group.id)
     _find_replaced(request, group, deployments)
-    location = await _resolve_revision(request, group, deployments)
+    location, is_new = await _resolve_revision(request, group, deployments)
     await revisions.authorize_upload(request, location)
     deployment_request = DeploymentRequested(
         deployment_id=deployment_id,
@@ -104,6 +104,10 @@ async def _create(request: Request) -> Result:
             artifact=previous.artifact,
             location=previous.location,
         )
+    if is_new:  # after the checks, because a rejected call must change nothing
+        async with catalog.lock(process):
+            changes = revisions.build_registration(request, request.require_application(names[0]), location)
+            await catalog.write(process, *changes)
     async with groups.lock(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.
         current = (await catalog.read(process)).find_group(*names)
@@ -181,8 +185,8 @@ def _find_replaced(
 
 async def _resolve_revision(
     request: Request, group: Group, deployments: Sequence[DeploymentChanged]
-) -> RevisionLocation:
-    """Returns the revision that the request names, and registers it if it is new.
+) -> tuple[RevisionLocation, bool]:
+    """Returns the revision that the request names, and whether it must be registered.
 
     If the request names none, returns the last one that succeeded in the deployment group, not counting repairs such as
     rollbacks.
@@ -193,21 +197,17 @@ async def _resolve_revision(
         target = revisions.find_target_revision(deployments)
         if target is None:
             raise AwsError("RevisionRequiredException", "Revision is missing, and none has succeeded in this group")
-        return target
+        return target, False
     location = revisions.validate_location(request.parameters["revision"])
     if group.compute_platform == "Server" and location["revisionType"] not in ("S3", "GitHub"):
         raise AwsError("InvalidRevisionException", "A revision for servers must be in S3 or on GitHub")
     is_registered = (
         revisions.build_revision_key(request.require_application(name), location) in request.catalog.revisions
     )
-    if is_registered or _find_by_artifact(deployments, location):
-        await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
-    else:
-        await request.authorize_application(name, action="codedeploy:RegisterApplicationRevision")
-        async with catalog.lock(request.process):
-            changes = revisions.build_registration(request, request.require_application(name), location)
-            await catalog.write(request.process, *changes)
-    return location
+    is_new = not (is_registered or _find_by_artifact(deployments, location))
+    action = "codedeploy:RegisterApplicationRevision" if is_new else "codedeploy:GetApplicationRevision"
+    await request.authorize_application(name, action=action)
+    return location, is_new
 
 
 def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: RevisionLocation) -> DeploymentChanged | None:

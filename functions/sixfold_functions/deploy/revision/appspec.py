@@ -66,7 +66,8 @@ class Permission:
 
     object: str
     pattern: str
-    excepts: tuple[str, ...]
+    excepts: Mapping[str, int]
+    """The line of each pattern. These and `pattern` are normalized, and relative to `object`."""
     types: tuple[str, ...]
     """`file`, `directory` or both."""
     owner: str | None
@@ -215,10 +216,11 @@ def _parse_permission(value: Value) -> Permission | None:
     if not fields["object"].text().strip().startswith("/"):
         fields["object"].tolerate("is not an absolute path, so this permission has no effect; start it with `/`")
         return None
+    base = _parse_absolute_path(fields["object"])
     return Permission(
-        object=_parse_absolute_path(fields["object"]),
-        pattern=fields["pattern"].text() if "pattern" in fields else "**",
-        excepts=tuple(pattern.text() for pattern in _list(fields.get("except"))),
+        object=base,
+        pattern=_parse_pattern(fields["pattern"], base) if "pattern" in fields else "**",
+        excepts={_parse_pattern(pattern, base): pattern.line for pattern in _list(fields.get("except"))},
         types=types or ("file", "directory"),
         owner=_parse_user(fields.get("owner")),
         group=_parse_user(fields.get("group")),
@@ -226,6 +228,11 @@ def _parse_permission(value: Value) -> Permission | None:
         line=value.line,
         acls=tuple(map(_parse_acl, _list(fields.get("acls")))),
     )
+
+
+def _parse_pattern(value: Value, base: str) -> str:
+    """Returns the same pattern for `conf`, `./conf/` and the absolute path of `conf` in the directory `base`."""
+    return posixpath.normpath(value.text().strip()).removeprefix(base.rstrip("/") + "/")
 
 
 def _parse_acl(value: Value) -> str:

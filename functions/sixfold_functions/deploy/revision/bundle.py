@@ -32,7 +32,7 @@ class Contents:
     """The top-level directory to strip, with a trailing slash; empty if there is none."""
     spec: appspec.AppSpec
     warnings: tuple[str, ...]
-    """Those of the AppSpec, and those about missing scripts that this deployment does not run."""
+    """Those of the AppSpec, of its permissions, and of missing scripts that this deployment does not run."""
 
 
 def find_private(directory: Path, spec_name: str, data_dir: Path) -> list[str]:
@@ -65,6 +65,19 @@ def pack(directory: Path, target: Path, left_out: Collection[str] = ()) -> int:
     return count
 
 
+def check_directory(directory: Path, spec: appspec.AppSpec) -> list[str]:
+    """Returns the warnings of `layout.check` for the files in `directory`. Raises DocumentError."""
+    if not spec.permissions or not all((directory / mapping.source).exists() for mapping in spec.files):
+        return []  # a build creates the files
+    types: dict[str, layout.PathType] = {}
+    for parent, directories, files in directory.walk():
+        directories[:] = [name for name in directories if not private_paths.is_clutter(name)]
+        prefix = parent.relative_to(directory)
+        types.update((str(prefix / name), "directory") for name in directories)
+        types.update((str(prefix / name), "file") for name in files)
+    return layout.check(spec, types)
+
+
 def inspect(path: Path, spec_name: str, *, has_balancer: bool = False) -> Contents:
     """Lists the archive at `path` and parses its AppSpec: `spec_name`, or else appspec.yaml or appspec.yml.
 
@@ -93,7 +106,7 @@ def inspect(path: Path, spec_name: str, *, has_balancer: bool = False) -> Conten
                 paths = frozenset(types)
                 parsed = appspec.parse(specs[prefix + spec], spec)
                 warnings = parsed.check_paths(paths, has_balancer=has_balancer)
-                layout.check(parsed, types)
+                warnings += layout.check(parsed, types)
                 return Contents(paths, prefix, parsed, (*parsed.warnings, *warnings))
     raise ArchiveError(
         f"{spec_name} is not in the artifact, which contains {_format_sample(set(types))}; add an AppSpec at its top level"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import posixpath
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Literal
 
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileMapping, Permission
@@ -20,10 +21,13 @@ COMPARISONS_MAX = 2_000_000
 """Limit for the paths of a revision times the entries of its AppSpec. Above it, only the instances check them."""
 
 
-def check(spec: AppSpec, types: Mapping[str, PathType]) -> None:
-    """Raises DocumentError if no instance can install the revision whose paths have these `types`."""
+def check(spec: AppSpec, types: Mapping[str, PathType]) -> list[str]:
+    """Raises DocumentError if no instance can install the revision whose paths have these `types`.
+
+    Returns warnings about the rules of `permissions` that match nothing.
+    """
     if len(types) * len(spec.files) > COMPARISONS_MAX:
-        return
+        return []
     sources: dict[str, str] = {}
     directories = {"/"}
     for mapping in spec.files:
@@ -38,9 +42,31 @@ def check(spec: AppSpec, types: Mapping[str, PathType]) -> None:
                 problem = f"{conflict} would be a file and a directory; a `destination` names a directory"
                 raise DocumentError(spec.file, mapping.line, problem)
     pattern_count = sum(1 + len(permission.excepts) for permission in spec.permissions)
-    if len(sources) * pattern_count <= COMPARISONS_MAX:
-        # Directories are left out, because permissions do not apply to those that an instance already has.
-        assign_permissions(spec, dict.fromkeys(sources, "file"))
+    if len(sources) * pattern_count > COMPARISONS_MAX:
+        return []
+    installed: dict[str, PathType] = dict.fromkeys(sources, "file")
+    # Directories are left out, because permissions do not apply to those that an instance already has.
+    assign_permissions(spec, installed)
+    installed.update(dict.fromkeys(directories, "directory"))
+    return [f"{spec.file}:{text}" for permission in spec.permissions for text in _iter_unmatched(permission, installed)]
+
+
+def _iter_unmatched(permission: Permission, types: Mapping[str, PathType]) -> Iterator[str]:
+    """Yields the line and a description of each part of `permission` that matches no path."""
+    if not any(_select_paths(replace(permission, excepts={}), types)):
+        yield (
+            f"{permission.line}: permissions: {permission.object[:200]} matches nothing that is installed, so this "
+            "permission has no effect; check its `object`, `pattern` and `type`. A directory means its contents"
+        )
+        return
+    base = permission.object.rstrip("/") + "/"
+    relative_paths = [path.removeprefix(base) for path in types if path.startswith(base)]
+    for pattern, line in permission.excepts.items():
+        if not any(_covers(pattern, path) for path in relative_paths):
+            yield (
+                f"{line}: permissions: the `except` {pattern[:200]!r} matches nothing in {permission.object[:200]}; "
+                "write a path from there, or `**/NAME` for all levels"
+            )
 
 
 def _iter_destinations(mapping: FileMapping, types: Mapping[str, PathType]) -> Iterator[tuple[str, str]]:
@@ -102,8 +128,22 @@ def _select_paths(permission: Permission, types: Mapping[str, PathType]) -> Iter
         if path_type not in permission.types or relative_path == path:
             continue
         is_match = _matches(relative_path, permission.pattern)
-        if is_match and not any(_matches(relative_path, pattern) for pattern in permission.excepts):
+        if is_match and not any(_covers(pattern, relative_path) for pattern in permission.excepts):
             yield path
+
+
+def _covers(pattern: str, relative_path: str) -> bool:
+    """Returns whether an `except` matches a path or a directory above it. `**` stands for any number of levels."""
+    names = relative_path.split("/")
+    depths = {0}  # how many names the parts so far can have matched
+    for part in pattern.split("/"):
+        if part == "**":
+            depths = set(range(min(depths), len(names) + 1))
+        else:
+            depths = {depth + 1 for depth in depths if depth < len(names) and _matches(names[depth], part)}
+        if not depths:
+            return False
+    return True
 
 
 def _matches(relative_path: str, pattern: str) -> bool:
