@@ -265,7 +265,7 @@ async def mirror(changed: RemoteChanged, ctx: Context) -> None:
     link = await connection.find(ctx.process, changed.repository)
     if link is None:
         return
-    token = connection.read_secrets(ctx.data_dir, link).token
+    token = connection.read_token(ctx.data_dir, link)
     local_mirror = git.Mirror(ctx.process, link.repository, connection.to_remote(link, token))
     if changed.pull_request is None:
         await local_mirror.update(changed.refs, actor=changed.actor)
@@ -294,4 +294,4 @@ async def report(status: CommitStatusPosted, ctx: Context) -> None:
         from sixfold_functions.pipeline.connections import statuses  # most systems never need its HTTP client
 
         client = await ctx.process.resources.get(statuses.StatusClient)
-        await client.post(link, connection.read_secrets(ctx.data_dir, link).token, status)
+        await client.post(link, connection.read_token(ctx.data_dir, link), status)

@@ -287,3 +287,7 @@ async def test_only_what_may_pass_is_tried_again(
         server.response = status, {"x-ratelimit-remaining": "0"}, b""
         with pytest.raises(TemporaryError):
             await fetch(process, location)
+    server.response = 403, {}, b'{"message": "You have exceeded a secondary rate limit."}'
+    with pytest.raises(TemporaryError) as limited:
+        await fetch(process, github("acme/web"))
+    assert limited.value.delay_s == 60

@@ -30,8 +30,9 @@ class Provider(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.statuses: list[tuple[str, dict[str, str]]] = []
         """Path and body of each accepted status."""
-        self.rejections: list[tuple[int, dict[str, str]]] = []
-        """Status code and headers of the next responses of the API."""
+        self.rejections: list[tuple[int, dict[str, str], bytes]] = []
+        """Status code, headers and body of the next responses of the API."""
+        self.requests = 0
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -39,6 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.requests += 1
         path, _, query = self.path.partition("?")
         if self.headers["authorization"] not in (_LOGINS if ".git/" in path else [f"Bearer {TOKEN}"]):
             self._respond(401, {"WWW-Authenticate": "Basic"})
@@ -46,6 +48,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._git(path, query, body)
         elif self.server.rejections:
             self._respond(*self.server.rejections.pop(0))
+        elif "/repos/" in path and any(byte >= 0xF0 for byte in body):
+            self._respond(422, {}, b"Description doesn't accept 4-byte Unicode")
         else:
             self.server.statuses.append((path, json.loads(body)))
             self._respond(201, {})

@@ -33,6 +33,8 @@ from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, handlers, triggers
 from sixfold_functions.pipeline.api import connections
 from sixfold_functions.pipeline.api.service import CODEPIPELINE
+from sixfold_functions.pipeline.connections import cli, connection
+from sixfold_functions.shared import github
 from sixfold_functions.shared.aws import frame
 
 pytestmark = pytest.mark.slow
@@ -241,13 +243,21 @@ async def test_a_commit_that_a_push_would_be_rejected_for_is_not_fetched(site: S
 
 @pytest.mark.integrity
 @BOTH
-async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secret(site: Site, kind: str) -> None:
+async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secret(
+    site: Site, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A rejection that no retry can change is a dead letter, and the next status follows."""
     await site.connect(kind)
-    site.provider.rejections = [(422, {}), (502, {}), (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"})]
+    site.provider.rejections = [
+        (422, {}, b""),
+        (502, {}, b""),
+        (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"}, b""),
+        (403, {}, b'{"message": "You have exceeded a secondary rate limit."}'),
+    ]
+    monkeypatch.setattr(github, "RATE_LIMIT_WAIT_S", 0.01)
     commit = "1" * 40
     context = "pipeline/" + "long" * 10
-    same: dict[str, Any] = {"commit": commit, "context": context, "description": "x" * 200, "url": "", "creator": ""}
+    same: dict[str, Any] = {"commit": commit, "context": context, "description": "🚀" * 200, "url": "", "creator": ""}
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
     ids = {"web": GitRepositories(site.harness.data_dir).get_id("web"), "own": RepositoryId("own")}
     for name, state in posted:
@@ -288,10 +298,46 @@ async def test_a_pull_requests_status_has_its_own_context_at_the_provider(site: 
         CommitStatusPosted(commit="1" * 40, state="success", ref=MAIN, **same),
         CommitStatusPosted(commit="1" * 40, **pull, **same),
         CommitStatusPosted(commit="2" * 40, **pull, **same),
+        CommitStatusPosted(commit="3" * 40, **pull | {"destination_ref": "refs/heads/🚀"}, **same),
     )
     await site.harness.until_idle(HANG_TIMEOUT_S)
     posted = [(path[-1], body["context"]) for path, body in site.provider.statuses]
-    assert posted == [("1", "pipeline/web"), ("2", "pipeline/web/into/main")]
+    assert posted == [("1", "pipeline/web"), ("2", "pipeline/web/into/main"), ("3", "pipeline/web/into/U+1F680")]
+
+
+async def test_a_new_token_goes_only_to_its_own_server(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Options that are not named keep their values, except for the API of a server that was left."""
+    process = site.harness.process
+    with providers.serve_provider(tmp_path) as public:
+        monkeypatch.setitem(connection.URLS, "github", public.url)
+        with pytest.raises(SixfoldError, match="--api-url needs --url"):
+            await site.connect(url="", api_url=f"{site.provider.url}/api/v1")
+        await site.connect(name="shop", api_url=f"{site.provider.url}/api/v1", forks=True)
+        [first] = await connection.list_all(process)
+        await site.connect(url="")
+        await site.connect()
+        with pytest.raises(SixfoldError, match="is the mirror of team/web"):
+            await site.connect(remote="team/renamed", name="shop", url="")
+        assert (await connection.list_all(process), public.requests) == ([first], 0)
+
+        await site.connect(url=public.url, forks=False)
+        [moved] = await connection.list_all(process)
+    assert (moved.repository, moved.api_url, moved.forks) == ("shop", f"{public.url}/api/v3", False)
+    assert connection.read_token(process.data_dir, moved) == TOKEN
+    with pytest.raises(SixfoldError, match=f"is for {public.url}, not for {first.url}"):
+        connection.read_token(process.data_dir, first)
+
+
+async def test_an_invalid_public_url_is_rejected_before_a_connection_is_deleted(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await site.connect()
+    monkeypatch.setenv("SIXFOLD_PUBLIC_URL", "https://localhost/path")
+    with pytest.raises(SixfoldError, match="SIXFOLD_PUBLIC_URL"):
+        await cli.delete.__wrapped__(site.harness.process, "web")
+    assert len(await connection.list_all(site.harness.process)) == 1
 
 
 async def test_a_connection_that_cannot_work_or_would_overwrite_something_is_rejected(site: Site) -> None:

@@ -28,7 +28,7 @@ from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy import catalog, owners
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, uploads
-from sixfold_functions.shared import content_store, yaml_document
+from sixfold_functions.shared import content_store, github, yaml_document
 from sixfold_functions.shared.archive import ArchiveError, convert
 from sixfold_functions.shared.content_store import Owner
 
@@ -169,7 +169,7 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     check.
     """
     s3 = location.s3
-    github = location.github
+    commit = location.github
     if s3 and s3.bucket == owners.BUCKET:
         _check_object(s3, e_tag=uploads.format_etag(s3.key), version=_NO_VERSION)
         if s3.bundle_type == "tgz":
@@ -179,8 +179,8 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
         chunks = _from_upload(process, s3)
     elif s3:
         chunks = _from_own_store(process, owner, s3.key) if s3.bucket == owners.BUCKET else _from_s3(s3)
-    elif github:
-        chunks = _from_github(github, _find_token(process.data_dir, github.repository))
+    elif commit:
+        chunks = _from_github(commit, _find_token(process.data_dir, commit.repository))
     else:
         raise PlanError(_INVALID, "found no revision; expected an artifact, an s3Location or a gitHubLocation")
     with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
@@ -321,8 +321,11 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
             client.stream("GET", url, headers=headers) as response,
         ):
             status = response.status_code
-            is_rate_limited = response.headers.get("x-ratelimit-remaining") == "0" or "retry-after" in response.headers
-            if status in (401, 403, 404, 422) and not (status == 403 and is_rate_limited):
+            excerpt = await anext(response.aiter_raw(github.EXCERPT_BYTES), b"") if status == 403 else b""
+            if github.is_rate_limited(status, response.headers, excerpt):
+                message = f"GitHub responded with {status} for {description}: too many requests"
+                raise TemporaryError(message, delay_s=github.RATE_LIMIT_WAIT_S)
+            if status in (401, 403, 404, 422):
                 owner = location.repository.partition("/")[0]
                 advice = "check that its token is valid" if token else "a private repository needs a token"
                 raise PlanError(
@@ -330,9 +333,7 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
                     f"GitHub responded with {status} for {description}; {advice}: `sixfold deploy github-token {owner}`",
                 )
             if status != 200:
-                raise TemporaryError(
-                    f"GitHub responded with {status} for {description}{': too many requests' if is_rate_limited else ''}"
-                )
+                raise TemporaryError(f"GitHub responded with {status} for {description}")
             async for chunk in response.aiter_raw(content_store.CHUNK_BYTES):
                 yield chunk
     except httpx.HTTPError as error:  # its message is left out, because the URL of a redirect holds a secret

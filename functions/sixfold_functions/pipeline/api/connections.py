@@ -19,7 +19,7 @@ async def put(
     name: str = "",
     url: str = "",
     api_url: str = "",
-    forks: bool = False,
+    forks: bool | None = None,
 ) -> tuple[Connection, str]:
     """Connects a repository, or changes its connection. Returns the connection and the secret of its webhook."""
 

@@ -50,6 +50,6 @@ async def check_secrets(process: Process) -> AsyncIterator[Problem]:
             yield Problem(f"the secret of webhook {name} is lost", "set it again with PutWebhook")
     for link in await connection.list_all(process):
         try:
-            connection.read_secrets(process.data_dir, link)
+            connection.read_token(process.data_dir, link)
         except errors.SixfoldError as error:
             yield Problem.from_error(error)

@@ -33,8 +33,12 @@ class Provider(enum.Enum):
     BITBUCKET = "bitbucket"
 
 
-def _describe(data_dir: Path, link: Connection) -> dict[str, Any]:
-    gateway = tls_settings.get_public_url() or system_file.read_gateway_url(data_dir) or "https://GATEWAY"
+def _find_gateway_url(data_dir: Path) -> str:
+    """Raises UsageError for an invalid setting, so call it before a change."""
+    return tls_settings.get_public_url() or system_file.read_gateway_url(data_dir) or "https://GATEWAY"
+
+
+def _describe(gateway: str, link: Connection) -> dict[str, Any]:
     fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
@@ -53,15 +57,21 @@ def create(
     name: Annotated[str, typer.Option(help="Name of the local mirror. Default: NAME.", show_default=False)] = "",
     url: Annotated[str, typer.Option(help="Address of GitHub Enterprise Server or Gitea.", show_default=False)] = "",
     api_url: Annotated[str, typer.Option(help="Address of its API. Default: URL/api/v3.", show_default=False)] = "",
-    forks: Annotated[bool, typer.Option("--forks", help="Let pull requests from forks start pipelines.")] = False,
+    forks: Annotated[
+        bool | None,
+        typer.Option(help="Whether pull requests from forks start pipelines.", show_default="no, or as before"),
+    ] = None,
 ) -> Result:
     """Run pipelines for a repository at GitHub or Bitbucket. Repeat it to change the token or the options.
+
+    An option that you do not name keeps its value.
 
     Example:  sixfold pipeline connections create github team/web --token-file token.txt
     """
     from sixfold_functions.pipeline.api import connections, service
     from sixfold_functions.shared.aws import frame
 
+    gateway = _find_gateway_url(base.get_settings(ctx).data_dir)
     token = base.read_input(
         token_file, chars_max=_TOKEN_BYTES_MAX
     ).strip()  # before the event loop starts, so that Ctrl-C ends the read
@@ -83,7 +93,7 @@ def create(
                 )
 
     link, webhook_secret = base.run(fetch())
-    description = {**_describe(base.get_settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
+    description = {**_describe(gateway, link), "webhook_secret": webhook_secret}
     view = styled(
         "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
         "  URL     {}\n"
@@ -107,7 +117,8 @@ async def list_connections(process: Process) -> Result:
     """
     from sixfold_functions.pipeline.connections import connection
 
-    rows = [_describe(process.data_dir, link) for link in await connection.list_all(process)]
+    gateway = _find_gateway_url(process.data_dir)
+    rows = [_describe(gateway, link) for link in await connection.list_all(process)]
     view = table(
         rows,
         {
@@ -131,8 +142,9 @@ async def delete(
     from sixfold_functions.pipeline.api import connections, service
     from sixfold_functions.shared.aws import frame
 
+    gateway = _find_gateway_url(process.data_dir)
     link = await frame.call_local(process, service.CODEPIPELINE, connections.delete, name=repository)
     view = styled(
         "Disconnected [bold]{}[/bold]; also delete the webhook and the token of {}", link.repository, link.remote
     )
-    return Result(_describe(process.data_dir, link), view)
+    return Result(_describe(gateway, link), view)

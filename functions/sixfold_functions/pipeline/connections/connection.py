@@ -16,7 +16,7 @@ import msgspec
 
 from sixfold import addresses
 from sixfold.auth import credentials
-from sixfold.errors import UsageError
+from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import private_files
 from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.process import Process
@@ -39,6 +39,8 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     """The provider's access token, for fetches and commit statuses."""
     webhook_secret: str
+    addresses: tuple[str, ...] = ()
+    """The URLs of the server and the API for which the token was given; empty in files of version 0.1.0."""
 
     def __repr__(self) -> str:
         return "Secrets(…)"
@@ -72,6 +74,18 @@ def read_secrets(data_dir: Path, connection: Connection) -> Secrets:
         ) from None
 
 
+def read_token(data_dir: Path, connection: Connection) -> str:
+    """Returns the access token of a connection. Raises UsageError, and TemporaryError if it is another server's."""
+    stored = read_secrets(data_dir, connection)
+    # The file and the catalog do not change at the same moment, and a restore can bring back only one of them.
+    if stored.addresses and stored.addresses != (connection.url, connection.api_url):
+        raise TemporaryError(
+            f"the token of the connection {connection.repository} is for {stored.addresses[0]}, not for "
+            f"{connection.url}; run `sixfold pipeline connections create` again, with --url"
+        )
+    return stored.token
+
+
 def to_remote(connection: Connection, token: str) -> git.Remote:
     """Returns the URL and the credentials for fetching a connected repository. No webhook can change this URL."""
     return git.Remote(f"{connection.url}/{connection.remote}.git", _GIT_USERS[connection.provider], token)
@@ -103,13 +117,13 @@ async def connect(
     name: str,
     url: str,
     api_url: str,
-    forks: bool,
+    forks: bool | None,
     on_allowed: Callable[[Connection], Awaitable[None]],
 ) -> tuple[Connection, Secrets]:
     """Creates or changes a connection to a GitHub or Bitbucket repository. Starts no pipeline.
 
-    Also updates the local mirror of the repository. If `name`, `url` or `api_url` is empty, its default is used.
-    `on_allowed` runs after the checks and before the first change. Raises UsageError and GitError.
+    Also updates the local mirror of the repository. An option that is empty or None keeps its value, or has its default
+    in a new connection. `on_allowed` runs after the checks and before the first change. Raises UsageError and GitError.
     """
     if not _REMOTE.fullmatch(remote) or remote.endswith(".git"):
         raise UsageError(f"expected a repository as OWNER/NAME, for example team/web; found {remote[:80]!r}")
@@ -117,11 +131,10 @@ async def connect(
         raise UsageError("expected one access token without spaces in the file of --token-file")
     if forks and provider == "bitbucket":
         raise UsageError("Bitbucket keeps the commits of a fork's pull request only in the fork; leave out --forks")
-    url = _validate_url("--url", url or URLS[provider])
-    api_url = _validate_url(
-        "--api-url", api_url or _API_URLS.get(url) or url + ("/api/v3" if provider == "github" else "/2.0")
-    )
-    name = name or remote.partition("/")[2]
+    same_remote = (link for link in await list_all(process) if link.remote.lower() == remote.lower())
+    existing = next((link for link in same_remote if link.provider == provider), None)
+    url, api_url = _choose_addresses(provider, url, api_url, existing)
+    name = name or (existing.repository if existing else remote.partition("/")[2])
     repositories = git.open_repositories(process)
     requested = Connection(
         repository=name,
@@ -130,8 +143,9 @@ async def connect(
         remote=remote,
         url=url,
         api_url=api_url,
-        forks=forks,
+        forks=bool(existing and existing.forks) if forks is None else forks,
     )
+    await _check_free(process, requested, await find(process, name))  # before the token is sent anywhere
     default_branch = await to_remote(requested, token).read_default_branch()  # fails before anything is created
     async with catalog.lock(process) as pipeline_catalog:
         previous = await find(process, name)
@@ -142,7 +156,8 @@ async def connect(
         connection = msgspec.structs.replace(requested, repository_id=repositories.get_id(name))
         file = _get_secrets_path(process.data_dir, connection.repository_id)
         previous_secret = read_secrets(process.data_dir, previous).webhook_secret if previous and file.exists() else ""
-        new_secrets = Secrets(token=token, webhook_secret=previous_secret or secrets.token_hex(32))
+        webhook_secret = previous_secret or secrets.token_hex(32)
+        new_secrets = Secrets(token=token, webhook_secret=webhook_secret, addresses=(url, api_url))
         private_files.make_directory(file.parent)
         SECRETS.write(file, new_secrets, wipe=True)
         replaced_id = pipeline_catalog[CONNECTIONS].get(name, connection).repository_id
@@ -152,6 +167,17 @@ async def connect(
     mirror = git.Mirror(process, name, to_remote(connection, token))
     await mirror.update(None, actor=f"{provider}:{remote.partition('/')[0]}", options=["ci.skip"])
     return connection, new_secrets
+
+
+def _choose_addresses(provider: Provider, url: str, api_url: str, existing: Connection | None) -> tuple[str, str]:
+    """Returns the URLs of the server and of its API, which both get the token. Raises UsageError."""
+    if api_url and not (url or existing):
+        raise UsageError(f"--api-url needs --url; without it, the token would also go to {URLS[provider]}")
+    url = _validate_url("--url", url or (existing.url if existing else URLS[provider]))
+    if existing and url == existing.url:  # the token of another server must not go to the old API
+        api_url = api_url or existing.api_url
+    default_api_url = _API_URLS.get(url) or url + ("/api/v3" if provider == "github" else "/2.0")
+    return url, _validate_url("--api-url", api_url or default_api_url)
 
 
 async def _check_free(process: Process, requested: Connection, previous: Connection | None) -> None:

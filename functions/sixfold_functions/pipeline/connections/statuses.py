@@ -7,6 +7,7 @@ status for a commit".
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 
 import httpx
@@ -15,12 +16,15 @@ from sixfold.errors import PermanentError, TemporaryError
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.pipeline.catalog import Connection
+from sixfold_functions.shared import github
 
 TIMEOUT_S = 20.0
 WAIT_S_MAX = 3600.0
 """Longest wait that a provider may ask for. GitHub's rate limits start again each hour."""
 _DESCRIPTION_CHARS_MAX = 140
 _KEY_CHARS_MAX = 40
+_FOUR_BYTE_CHARACTER = re.compile("[\U00010000-\U0010ffff]")
+"""GitHub rejects a status with such a character, for example an emoji."""
 _BITBUCKET_STATES = {"pending": "INPROGRESS", "success": "SUCCESSFUL", "failure": "FAILED", "error": "FAILED"}
 
 
@@ -41,7 +45,7 @@ class StatusClient:
         headers = {"Authorization": f"Bearer {token}", "Accept": "application/json", "Accept-Encoding": "identity"}
         try:
             async with self._http.stream("POST", url, json=body, headers=headers) as response:
-                excerpt = await anext(response.aiter_raw(300), b"")
+                excerpt = await anext(response.aiter_raw(github.EXCERPT_BYTES), b"")
         except httpx.TransportError as error:
             raise TemporaryError(
                 f"{connection.api_url} does not respond: {str(error) or type(error).__name__}"
@@ -50,9 +54,13 @@ class StatusClient:
             return
         text = f"POST {url} returned {response.status_code}: {excerpt.decode(errors='replace').replace(token, '…')}"
         delay_s = _parse_retry_delay_s(response.headers, self._clock.now())
-        if response.status_code in (408, 429) or response.is_server_error or (response.status_code == 403 and delay_s):
+        if github.is_rate_limited(response.status_code, response.headers, excerpt):
+            raise TemporaryError(text, delay_s=delay_s or github.RATE_LIMIT_WAIT_S)
+        if response.status_code == 408 or response.is_server_error:
             raise TemporaryError(text, delay_s=delay_s)
-        raise PermanentError(f"{text}; check that the token may write commit statuses of {connection.remote}")
+        if response.status_code in (401, 403, 404):
+            text += f"; check that the token may write commit statuses of {connection.remote}"
+        raise PermanentError(text)
 
     async def close(self) -> None:
         """Closes its connections."""
@@ -72,6 +80,9 @@ def build_request(connection: Connection, status: CommitStatusPosted) -> tuple[s
     if len(description) > _DESCRIPTION_CHARS_MAX:
         description = description[: _DESCRIPTION_CHARS_MAX - 1] + "…"
     if connection.provider == "github":
+        # The number keeps the contexts of two branches apart.
+        context = _FOUR_BYTE_CHARACTER.sub(lambda match: f"U+{ord(match[0]):X}", context)
+        description = _FOUR_BYTE_CHARACTER.sub("\N{REPLACEMENT CHARACTER}", description)
         body = {"state": status.state, "context": context, "description": description}
         link = {"target_url": status.url} if status.url else {}
         return f"{connection.api_url}/repos/{connection.remote}/statuses/{status.commit}", body | link
