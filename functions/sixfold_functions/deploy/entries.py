@@ -104,6 +104,10 @@ class Fleet(_Structure, frozen=True):
     """Time limit of each command, and of the wait for the agent."""
     copy_of: str = ""
     """For a fleet that a deployment created: the name of the original fleet, even if this is a copy of a copy."""
+    profile_id: str = ""
+    """The unique id of the instance profile that new instances get."""
+    tags: dict[str, str] = {}
+    """The tags that new instances get."""
 
 
 class PrometheusQuery(_Structure, frozen=True):

@@ -13,14 +13,11 @@ import contextlib
 import hashlib
 import os
 import shutil
-import signal
 import tempfile
 from collections.abc import Awaitable, Iterable, Sequence
-from pathlib import Path
 
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.bus import Bus
 from sixfold.concurrency import commands
@@ -31,9 +28,10 @@ from sixfold.supervisor import control
 from sixfold.tls import settings as tls_settings
 from sixfold.tls import trust
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.deploy import catalog, plan, registration, signed_command
-from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Instance, normalize_ip_address
+from sixfold_functions.deploy import catalog, local_processes, plan, registration, signed_command
+from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Instance, matches_any, normalize_ip_address
 from sixfold_functions.deploy.traffic import balancer
+from sixfold_functions.iam import client as iam
 
 INSTANCES = ("i-1", "i-2", "i-3")
 """The default instances, in the fleet `production`. See `ensure_default_instances`."""
@@ -41,8 +39,6 @@ AGENT_KEY_FILE = f"deploy/{signed_command.PUBLIC_NAME}"
 """The supervisor starts local agents only if this file exists. The first use of deployments creates it."""
 CONCURRENCY_MAX = 16
 """Number of instances that are started or ended at the same time."""
-KILL_AFTER_S = 10.0
-"""Time between SIGTERM and SIGKILL for the processes of a local instance."""
 _AGENT = "deploy.agent"
 _POLL_S = 0.05
 _OUTPUT_CHARS_MAX = 400
@@ -102,6 +98,47 @@ async def _start_default_agents(process: Process) -> None:
     await control.ensure_started(process.data_dir, [f"{_AGENT}.{instance}" for instance in INSTANCES])
 
 
+def follow_copy(deploy_catalog: catalog.Catalog, name: str) -> str:
+    """Returns the copy that has taken the place of the fleet `name` in a blue/green deployment; otherwise `name`."""
+    selected = {reference.name for group in deploy_catalog.groups.values() for reference in group.fleets}
+    copies = [other for other in selected if get_fleet(deploy_catalog, other).copy_of == name]
+    is_replaced = len(copies) == 1 and name not in selected and not list_instances(deploy_catalog, name)
+    return copies[0] if is_replaced else name
+
+
+async def read_settings(process: Process, name: str) -> Fleet:
+    """Returns the settings of a fleet, with the profile and the tags that its next instance gets.
+
+    What was set on all its instances, or removed from all, counts as set on the fleet.
+    """
+    deploy_catalog = await catalog.read(process)
+    directory = await iam.load_directory(process)
+    fleet = get_fleet(deploy_catalog, name)
+    members = [instance for instance in list_instances(deploy_catalog, name) if instance.fleet]
+    associations = [directory.instances.get(instance.name) for instance in members]
+    profile_ids = {association.profile_id if association else "" for association in associations}
+    if len(profile_ids) == 1:
+        fleet = replace(fleet, profile_id=profile_ids.pop())
+    if members:
+        common = set.intersection(*(set(instance.tags.items()) for instance in members))
+        fleet = replace(fleet, tags={key: value for key, value in sorted(common) if key not in (ADDRESS_TAG, ZONE_TAG)})
+    return fleet
+
+
+async def update_settings(process: Process, name: str) -> Fleet:
+    """Stores and returns the result of `read_settings`, so that it outlasts the fleet's instances."""
+    fleet = await read_settings(process, name)
+    if fleet != get_fleet(await catalog.read(process), name):
+        await catalog.write(process, catalog.FLEETS.put(name, fleet))
+    return fleet
+
+
+async def find_profile(process: Process, fleet: Fleet) -> str:
+    """Returns the name of a fleet's instance profile; empty if it has none, or if that was deleted."""
+    profiles = (await iam.read_directory(process)).profiles if fleet.profile_id else {}
+    return next((profile.name for profile in profiles.values() if profile.profile_id == fleet.profile_id), "")
+
+
 async def copy(process: Process, original: str, deployment_id: str, *, size: int) -> tuple[str, list[str]]:
     """Creates a copy of the fleet `original` with `size` instances, and waits until all agents have connected.
 
@@ -111,7 +148,11 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
     deploy_catalog = await catalog.read(process)
     first = get_fleet(deploy_catalog, original).copy_of or original
     name = f"{first[:90]}-{_compute_digest(deployment_id)}"
-    fleet = replace(get_fleet(deploy_catalog, original), name=name, copy_of=first)
+    settings = await update_settings(process, original)
+    # A group that selects by a tag would take the new instances too, and then neither the old nor the new ones end.
+    filters = [tag_filter for group in deploy_catalog.groups.values() for tag_filter in group.list_tag_filters()]
+    tags = {key: value for key, value in settings.tags.items() if not matches_any(filters, {key: value})}
+    fleet = replace(settings, name=name, copy_of=first, tags=tags)
     zones = [instance.zone for instance in list_instances(deploy_catalog, original)]
     await catalog.write(process, catalog.FLEETS.put(name, fleet))
     try:
@@ -153,6 +194,8 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
     if entry is None:
         entry = catalog.new_instance(name, _compute_digest(name), process.clock.now())
         await catalog.write(process, catalog.INSTANCES.put(name, replace(entry, launched_for=fleet.name)))
+    if profile := await find_profile(process, fleet):
+        await iam.associate_profile(process, profile, [name])
     if fleet.start:
         last_line = await _run(process, fleet, "start", name, INSTANCE_ZONE=zone)
         address = normalize_ip_address(last_line)
@@ -172,7 +215,7 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
                 "the gateway"
             )
         await process.clock.sleep(_POLL_S)
-    tags = {ADDRESS_TAG: address, **({ZONE_TAG: zone} if zone else {})}
+    tags = {**fleet.tags, ADDRESS_TAG: address, **({ZONE_TAG: zone} if zone else {})}
     await registration.register(process, name, fleet=fleet.name, tags=tags)
 
 
@@ -219,48 +262,11 @@ async def _terminate(process: Process, fleet: Fleet, entry: Instance) -> None:
         return
     directory = process.data_dir.resolve() / "deploy" / "instances" / name
     await control.remove(process.data_dir, f"{_AGENT}.{name}")
-    await _end_processes(directory, process.clock)
+    if pids := await local_processes.end(directory, process.clock):
+        raise FleetError(f"the processes {pids} of {name} do not end; end them by hand")
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     await registration.deregister(process, name)
     await control.remove(process.data_dir, f"{_AGENT}.{name}")  # the start of another instance may have listed it again
-
-
-async def _end_processes(directory: Path, clock: clocks.Clock) -> None:
-    """Ends the processes that deployment hooks left running on a local instance.
-
-    Sends SIGTERM first, and SIGKILL after `KILL_AFTER_S` seconds.
-    """
-    kill_at_s = clock.monotonic() + KILL_AFTER_S
-    signaled = set[int]()
-    while pids := await asyncio.to_thread(_find_processes, directory):
-        late_s = clock.monotonic() - kill_at_s
-        if late_s > KILL_AFTER_S:
-            raise FleetError(f"the processes {sorted(pids)} of {directory.name} do not end; end them by hand")
-        for pid in pids if late_s > 0 else pids - signaled:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL if late_s > 0 else signal.SIGTERM)
-        signaled |= pids
-        await clock.sleep(_POLL_S)
-
-
-def _find_processes(directory: Path) -> set[int]:
-    """Returns the ids of the processes that belong to the instance in `directory`.
-
-    A process belongs to it if it has the instance's value of the environment variable INSTANCE_ROOT, or uses the /tmp
-    of the instance's sandbox. The check of /tmp finds programs that clear or overwrite their environment, as nginx
-    does.
-    """
-    variable = b"INSTANCE_ROOT=" + os.fsencode(directory / "root")
-    pids = set()
-    inodes = {(status.st_dev, status.st_ino) for status in map(Path.lstat, directory.glob("*"))}
-    for pid in platform.process_ids():
-        if variable in platform.read_process_file(pid, "environ").split(b"\0"):
-            pids.add(pid)
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
-            temporary = os.stat(platform.process_path(pid, "root/tmp"))
-            if (temporary.st_dev, temporary.st_ino) in inodes:
-                pids.add(pid)
-    return pids
 
 
 async def _run(process: Process, fleet: Fleet, command: str, instance: str, **variables: str) -> str:

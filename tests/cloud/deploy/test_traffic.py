@@ -34,6 +34,7 @@ from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequeste
 from sixfold_functions.deploy import catalog, client, fleet, model
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy
+from sixfold_functions.iam import client as iam
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
@@ -336,6 +337,57 @@ async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no
     assert len([row for row in await site.sixfold("fleets list") if row["copy_of"] == site.name]) == 1
 
 
+async def test_new_instances_and_copies_have_the_fleets_role_in_their_first_hook_and_its_tags(
+    site: Site, tmp_path: Path
+) -> None:
+    async def describe(fleet_name: str) -> list[tuple[str, str | None]]:
+        rows = await site.sixfold("instances list")
+        return [(row["profile"], row["tags"].get("team")) for row in rows if row["fleet"] == fleet_name]
+
+    assert "no instance profile" in await site.sixfold("fleets create none --size 1 --profile shop", code=2)
+    assert "none" not in (await catalog.read(site.process)).fleets
+    await asyncio.to_thread(Sixfold(site.tree.data_dir).run_ok, "iam", "roles", "create", "shop", "--for-instances")
+    blue = await site.set_up(fleet="--profile shop")
+    await site.sixfold(f"instances register {blue[0]} --tag team=shop --tag leader=yes")
+    await site.sixfold(f"instances register {blue[1]} --tag team=shop")
+    await site.sixfold("groups create NAME NAME --blue-green")
+    has_role = '[ -n "$AWS_CONTAINER_CREDENTIALS_FULL_URI" ]'
+    write_files(tmp_path, {**hooks(**HOOKS, BeforeInstall=has_role), "server.py": SERVER})
+    await site.sixfold(f"create --application NAME --group NAME --directory {tmp_path}")
+    await site.wait_for_termination(blue)
+
+    copy = await site.sixfold("fleets scale NAME --size 3")
+    assert (copy["copy_of"], copy["profile"]) == (site.name, "shop")
+    await site.wait_for_servers(dict.fromkeys(copy["instances"], ("UP", 100)))
+    assert await describe(copy["name"]) == [("shop", "shop")] * 3
+    assert not any("leader" in row["tags"] for row in await site.sixfold("instances list"))
+    assert set(await iam.instance_profiles(site.process)) == set(copy["instances"]), "ended instances have none"
+
+    await site.sixfold(f"instances disassociate-profile {' '.join(copy['instances'])}")
+    await site.sixfold("groups delete NAME NAME")
+    assert (await site.sixfold(f"fleets scale {copy['name']} --size 4"))["profile"] == ""
+    assert await describe(copy["name"]) == [("", "shop")] * 4
+    await site.sixfold(f"fleets delete {copy['name']}")
+
+
+async def test_a_fleet_keeps_the_profile_of_its_instances_but_takes_no_later_one_of_that_name(site: Site) -> None:
+    async def run_iam(*args: str) -> None:
+        await asyncio.to_thread(Sixfold(site.tree.data_dir).run_ok, "iam", "roles", *args)
+
+    await run_iam("create", "batch", "--for-instances")
+    [first] = (await site.sixfold("fleets create batch --size 1"))["instances"]
+    await site.sixfold(f"instances associate-profile batch {first}")
+    assert (await site.sixfold("fleets scale batch --size 0"))["profile"] == "batch"
+    await site.sixfold("instances register batch-1 --fleet batch")
+    assert (await iam.instance_profiles(site.process))["batch-1"] == "batch"
+    await site.sixfold("instances deregister batch-1")
+    await run_iam("delete", "batch", "--force")
+    await run_iam("create", "batch", "--for-instances")
+    [later] = (await site.sixfold("fleets scale batch --size 1"))["instances"]
+    assert later not in await iam.instance_profiles(site.process)
+    await site.sixfold("fleets delete batch")
+
+
 async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(site: Site) -> None:
     home = site.tree.data_dir.parent / "elsewhere"
     home.mkdir()
@@ -387,3 +439,22 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
     assert len(os.listdir(tmp_path)) == 1
     assert await site.launched() == []
     assert site.name not in (await catalog.read(site.process)).fleets
+
+
+async def test_down_lists_the_deployed_services_that_keep_running(tmp_path: Path) -> None:
+    files = hooks(ApplicationStart='tail -f /dev/null >/dev/null 2>&1 & echo $! > "$INSTANCE_ROOT/pid"')
+    tree = ProcessTree(tmp_path / "data", only="deploy")
+    sixfold = Sixfold(tree.data_dir)
+    create = ("deploy", "create", "--group", "production", "--application", "web", "--config", "AllAtOnce")
+    try:
+        await tree.start()
+        await asyncio.to_thread(sixfold.run_ok, *create, "--directory", str(write_files(tmp_path / "web", files)))
+        message = " ".join((await asyncio.to_thread(sixfold.run_ok, "down")).split())
+    finally:
+        await tree.stop()
+        pids = [int(path.read_text()) for path in tree.data_dir.glob("deploy/instances/*/root/pid")]
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+    assert "the system is stopped, but deployed services still run" in message
+    assert len(pids) == 3
+    assert set(pids) <= set(map(int, message.partition("kill ")[2].split()))

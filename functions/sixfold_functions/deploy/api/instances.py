@@ -135,7 +135,6 @@ async def _deregister(request: Request) -> Result:
         message = f"Sixfold started {name} for the fleet {instance.launched_for}; end it with `sixfold deploy fleets`"
         raise AwsError("InvalidInstanceNameException", message)
     await request.commit()
-    await iam.disassociate_profile(request.process, [name])  # a later instance of this name must not get the role
     await registration.deregister(request.process, name)
     return {}
 

@@ -78,7 +78,9 @@ async def register(
         list[str] | None,
         typer.Option(help="KEY=VALUE. `Address` is its IP address for load balancers, `Zone` its zone. Repeatable."),
     ] = None,
-    profile: Annotated[str, typer.Option(help="Its instance profile. Default: the current one.")] = "",
+    profile: Annotated[
+        str, typer.Option(help="Its instance profile. Default: the current one, or that of --fleet.")
+    ] = "",
 ) -> Result:
     """Register an instance, or change its fleet, tags or instance profile.
 
@@ -92,6 +94,8 @@ async def register(
 
     if profile:
         await require_profile(process, profile)
+    elif fleet:
+        profile = await _find_inherited_profile(process, instance, fleet)
     tags = [{"Key": key, "Value": value} for key, value in parse_tags(tag or ()).items()]
     credential = await shared.call_local(process, register_agent, name=instance, fleet=fleet, tags=tags)
     if profile:
@@ -110,6 +114,17 @@ async def register(
         template = template.replace("(secret) and {3}", "(secret), {3} and {4}") + " --ca-file {7}"
     paths = (credential, public_key, ca_file)
     return Result(summary, styled(template, instance, membership, *paths, *(path.name for path in paths)))
+
+
+async def _find_inherited_profile(process: Process, instance: str, fleet_name: str) -> str:
+    """Returns the profile of a fleet that `instance` is about to join; empty if it has its own, or is a member."""
+    from sixfold_functions.deploy import fleet
+    from sixfold_functions.iam.client import instance_profiles
+
+    entry = (await catalog.read(process)).instances.get(instance)
+    if (entry and entry.fleet == fleet_name) or instance in await instance_profiles(process):
+        return ""
+    return await fleet.find_profile(process, await fleet.read_settings(process, fleet_name))
 
 
 @command(app)

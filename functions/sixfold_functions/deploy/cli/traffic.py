@@ -158,11 +158,14 @@ async def delete_balancer(process: Process, name: BalancerName) -> Result:
     return Result({"name": name, "deleted": True}, styled("Load balancer [bold]{}[/bold] was deleted", name))
 
 
-@command(fleet_app, "create", events=shared.EVENTS)
+@command(fleet_app, "create")
 async def create_fleet(
     process: Process,
     name: FleetName,
     size: Size,
+    profile: Annotated[
+        str, typer.Option(help="Instance profile of its instances, also of later ones and copies.")
+    ] = "",
     start: Annotated[
         str, typer.Option(help="Shell command that starts an instance with its agent and prints its IP address.")
     ] = "",
@@ -177,26 +180,33 @@ async def create_fleet(
     """
     from sixfold_functions.deploy.api.local import fleets
 
-    await shared.call_local(process, fleets.create, name=name, size=size, start=start, stop=stop, timeout_s=timeout)
+    await shared.call_local(
+        process, fleets.create, name=name, size=size, start=start, stop=stop, timeout_s=timeout, profile=profile
+    )
     return await _show_fleet(process, name)
 
 
-def _describe_fleet(deploy_catalog: catalog.Catalog, name: str) -> dict[str, Any]:
+async def _describe_fleet(process: Process, name: str) -> dict[str, Any]:
     """Describes a fleet without its start and stop commands, because they may contain secrets."""
     from sixfold_functions.deploy import fleet
 
-    settings = fleet.get_fleet(deploy_catalog, name)
-    instances = [instance.name for instance in fleet.list_instances(deploy_catalog, name)]
-    return {"name": name, "local": not settings.start, "copy_of": settings.copy_of, "instances": instances}
+    settings = await fleet.read_settings(process, name)
+    return {
+        "name": name,
+        "local": not settings.start,
+        "copy_of": settings.copy_of,
+        "profile": await fleet.find_profile(process, settings),
+        "instances": [instance.name for instance in fleet.list_instances(await catalog.read(process), name)],
+    }
 
 
 async def _show_fleet(process: Process, name: str) -> Result:
-    description = _describe_fleet(await catalog.read(process), name)
+    description = await _describe_fleet(process, name)
     instances = ", ".join(description["instances"]) or "none"
     return Result(description, styled("Fleet [bold]{}[/bold] has the instances: {}", name, instances))
 
 
-@command(fleet_app, "scale", events=shared.EVENTS)
+@command(fleet_app, "scale")
 async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
     """Start more instances, or end the newest ones after their last requests.
 
@@ -204,13 +214,15 @@ async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
 
     Example:  sixfold deploy fleets scale web --size 6
     """
+    from sixfold_functions.deploy import fleet
     from sixfold_functions.deploy.api.local import fleets
 
+    name = fleet.follow_copy(await catalog.read(process), name)
     await shared.call_local(process, fleets.scale, name=name, size=size)
     return await _show_fleet(process, name)
 
 
-@command(fleet_app, "list", events=shared.EVENTS)
+@command(fleet_app, "list")
 async def list_fleets(process: Process) -> Result:
     """List fleets and their instances.
 
@@ -219,13 +231,13 @@ async def list_fleets(process: Process) -> Result:
     from sixfold_functions.deploy import fleet
 
     await fleet.ensure_default_instances(process)
-    deploy_catalog = await catalog.read(process)
-    rows = [_describe_fleet(deploy_catalog, name) for name in fleet.list_names(deploy_catalog)]
+    rows = [await _describe_fleet(process, name) for name in fleet.list_names(await catalog.read(process))]
     view = table(
         rows,
         {
             "fleet": "name",
             "new instances": lambda row: "on this machine" if row["local"] else "by its command",
+            "profile": "profile",
             "size": lambda row: len(row["instances"]),
             "instances": "instances",
         },
@@ -233,7 +245,7 @@ async def list_fleets(process: Process) -> Result:
     return Result(rows, view)
 
 
-@command(fleet_app, "delete", events=shared.EVENTS)
+@command(fleet_app, "delete")
 async def delete_fleet(process: Process, name: FleetName) -> Result:
     """End all instances of a fleet, and delete it.
 

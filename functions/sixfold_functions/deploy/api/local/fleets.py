@@ -16,23 +16,33 @@ from sixfold_functions.deploy import catalog, fleet
 from sixfold_functions.deploy.api.request import Request
 from sixfold_functions.deploy.entries import Fleet
 from sixfold_functions.deploy.traffic.servers import NAME
+from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, local_operation
 
 
 @local_operation("CreateFleet", Access.WRITE, secrets=("start", "stop"))
-async def create(request: Request, *, name: str, size: int, start: str, stop: str, timeout_s: float) -> None:
-    """Creates a fleet and starts instances until it has `size`. See `Fleet` for the other parameters."""
+async def create(
+    request: Request, *, name: str, size: int, start: str, stop: str, timeout_s: float, profile: str
+) -> None:
+    """Creates a fleet and starts instances until it has `size`. See `Fleet` for the other parameters.
+
+    Instances that are registered for the fleet already get `profile` too.
+    """
     if not NAME.fullmatch(name):
         raise UsageError(f"the name is {name[:120]!r}; expected 1 to 100 letters, digits or . _ -")
     if bool(start) != bool(stop):
         raise UsageError("found only one of --start and --stop; give both, or neither for instances on this machine")
+    profile_id = (await iam.require_profile(request.process, profile)).profile_id if profile else ""
     async with _lock_fleet(request, name):
         async with catalog.lock(request.process) as deploy_catalog:
             if name in deploy_catalog.fleets or _has_launched_instances(deploy_catalog, name):
                 raise UsageError(f"fleet {name!r} exists; change its size with `sixfold deploy fleets scale`")
-            await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s)))
+            await request.commit(catalog.FLEETS.put(name, Fleet(name, start, stop, timeout_s, profile_id=profile_id)))
+        members = [instance.name for instance in fleet.list_instances(deploy_catalog, name)]
+        if profile:
+            await iam.associate_profile(request.process, profile, members)
         try:
-            await _resize(request, name, max(size, len(fleet.list_instances(deploy_catalog, name))))
+            await _resize(request, name, max(size, len(members)))
         except fleet.FleetError:
             if not _has_launched_instances(deploy_catalog, name):
                 await request.commit(catalog.FLEETS.delete(name))
@@ -82,10 +92,10 @@ async def _resize(request: Request, name: str, size: int) -> None:
             "remove them with `sixfold deploy instances deregister`"
         )
     await request.commit()
+    settings = await fleet.update_settings(request.process, name)
     surplus = launched[: max(0, len(members) - size)]
     await fleet.terminate(request.process, [*interrupted, *surplus])
     zones = _choose_zones([instance.zone for instance in members], size - len(members))
-    settings = fleet.get_fleet(deploy_catalog, name)
     await fleet.launch(request.process, settings, size - len(members), seed=uuid.uuid4().hex, zones=zones)
 
 

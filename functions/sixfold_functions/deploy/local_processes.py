@@ -1,0 +1,60 @@
+"""Finds and ends the processes that hooks have left running on the instances of this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Collection
+from pathlib import Path
+
+from sixfold import clock as clocks
+from sixfold import platform
+
+KILL_AFTER_S = 10.0
+"""Time between SIGTERM and SIGKILL."""
+_POLL_S = 0.05
+
+
+async def end(directory: Path, clock: clocks.Clock) -> list[int]:
+    """Ends the processes of the instance in `directory`. Returns the ids of those that even SIGKILL does not end."""
+    kill_at_s = clock.monotonic() + KILL_AFTER_S
+    signaled = set[int]()
+    while pids := await asyncio.to_thread(_find, [directory]):
+        late_s = clock.monotonic() - kill_at_s
+        if late_s > KILL_AFTER_S:
+            break
+        for pid in pids if late_s > 0 else pids - signaled:
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL if late_s > 0 else signal.SIGTERM)
+        signaled |= pids
+        await clock.sleep(_POLL_S)
+    return sorted(pids)
+
+
+def find_all(data_dir: Path) -> list[int]:
+    """Returns the ids of the processes of all local instances."""
+    directories = list(data_dir.resolve().glob("deploy/instances/*/"))
+    return sorted(_find(directories)) if directories and platform.has_procfs() else []
+
+
+def _find(directories: Collection[Path]) -> set[int]:
+    """Returns the ids of the processes that belong to the instances in `directories`.
+
+    A process belongs to one if it has the instance's value of the environment variable INSTANCE_ROOT, or uses the /tmp
+    of the instance's sandbox. The check of /tmp finds programs that clear or overwrite their environment, as nginx
+    does.
+    """
+    variables = {b"INSTANCE_ROOT=" + os.fsencode(directory / "root") for directory in directories}
+    statuses = [path.lstat() for directory in directories for path in directory.glob("*")]
+    inodes = {(status.st_dev, status.st_ino) for status in statuses}
+    pids = set()
+    for pid in platform.process_ids():
+        if not variables.isdisjoint(platform.read_process_file(pid, "environ").split(b"\0")):
+            pids.add(pid)
+        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+            temporary = os.stat(platform.process_path(pid, "root/tmp"))
+            if (temporary.st_dev, temporary.st_ino) in inodes:
+                pids.add(pid)
+    return pids
