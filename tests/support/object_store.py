@@ -11,9 +11,10 @@ class MemoryStore:
     def __init__(self) -> None:
         self.objects: dict[str, bytes] = {}
 
-    def names(self, prefix: str = "") -> list[ObjectInfo]:
+    def names(self, prefix: str = "", after: str = "") -> list[ObjectInfo]:
         directory = prefix.rstrip("/") + "/" if prefix else ""
-        return sorted(ObjectInfo(name, len(data)) for name, data in self.objects.items() if name.startswith(directory))
+        names = sorted(name for name in self.objects if name.startswith(directory) and name > after)
+        return [ObjectInfo(name, len(self.objects[name])) for name in names]
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if name not in self.objects:

@@ -2,6 +2,7 @@
 
 - `system/points/SEQUENCE`: a restore point, with the changes since the one before. The first point of a generation,
   its base, has everything. An object is only created if its name is free, so two writers cannot both add a point.
+- `system/recent`: the number of a recent restore point, at which the search for the newest one starts.
 - `system/packs/GENERATION/ID`: changes that did not fit into their point.
 - `system/roots/SHA256`: the root key file, as its seal has encrypted it. Only the newest one is kept, so a domain key
   that KMS destroys is gone from the backup too.
@@ -40,6 +41,9 @@ IDLE_MS = 4000
 POINTS_AHEAD = 8
 """Number of points that are read at the same time."""
 DAMAGED_POINTS_MAX = 100
+HINT_EVERY_POINTS = 500
+"""`system/recent` is written this often, so one request lists the later points."""
+_HINT = "recent"
 _FORMAT = b"sixfold backup 1"
 _SALT_BYTES = 32
 _NONCE = bytes(12)  # each key encrypts one object
@@ -124,7 +128,12 @@ def open_system_store(url: str) -> Store:
 
 def find_newest_sequence(store: Store) -> int:
     """Returns the sequence number of the newest restore point; 0 if there is none. Raises StoreError."""
-    return max((int(match[1]) for item in store.names("points") if (match := _POINT.fullmatch(item.name))), default=0)
+    recent = 0
+    with contextlib.suppress(ObjectMissingError, ValueError):
+        recent = int(store.read(_HINT))
+    items = store.names("points", after=_format_point_name(recent - 1)) if recent > 0 else []
+    matches = (_POINT.fullmatch(item.name) for item in items or store.names("points"))
+    return max((int(match[1]) for match in matches if match), default=0)
 
 
 def compute_root_name(content: bytes) -> str:
@@ -148,6 +157,7 @@ class Archive:
         self.store = store
         self.entropy = entropy
         self._key = root.derive("backup")
+        self._hinted_sequence = 0
 
     def _derive_cipher(self, salt: bytes) -> AESGCM:
         return AESGCM(hmac.digest(self._key, salt, "sha256"))
@@ -194,9 +204,22 @@ class Archive:
 
     def add_point(self, sequence: int, data: bytes) -> bool:
         """Stores an encoded restore point. Returns False if a different point already has this sequence number."""
-        name = _format_point_name(sequence)
-        # The store's client repeats a request whose reply was lost, and then finds its own object.
-        return self.store.create(name, data) or self.store.read(name) == data
+        if sequence - self._hinted_sequence > HINT_EVERY_POINTS:
+            self._hinted_sequence = sequence - 1
+            self.store.replace(_HINT, b"%d" % self._hinted_sequence)
+        return self.store.create(_format_point_name(sequence), data)
+
+    def check_conditional_writes(self) -> None:
+        """Raises BackupError if the store lets a second writer overwrite a restore point."""
+        name = f"probe-{self.entropy(8).hex()}"
+        self.store.replace(name, b"first")
+        is_overwritten = self.store.create(name, b"second")
+        self.store.delete(name)
+        if is_overwritten:
+            raise BackupError(
+                f"{self.store.url} ignores the header If-None-Match, so two systems could overwrite each other's "
+                "backup; use a server that supports conditional writes"
+            )
 
     def require_point(self, sequence: int) -> None:
         """Raises StoreError unless the store has this restore point."""
@@ -286,9 +309,11 @@ class Archive:
 
         `first` must be a full copy of the data, not only a list of changes.
         """
-        for item in self.store.names("points"):
-            if item.name < _format_point_name(first.sequence):
-                self.store.delete(item.name)
+        with contextlib.suppress(ObjectMissingError):
+            self.require_point(first.sequence - 1)  # it is deleted last; a listing of all points takes long
+            for item in self.store.names("points"):
+                if item.name < _format_point_name(first.sequence):
+                    self.store.delete(item.name)
         for item in self.store.names("packs"):
             if item.name < f"packs/{first.generation}":
                 self.store.delete(item.name)

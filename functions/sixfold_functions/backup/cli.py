@@ -42,7 +42,6 @@ zones_app = typer.Typer(
 AGE_S_MAX = 10.0
 """`status` fails if the last backed-up second is older than this."""
 _SERVICE = "backup"
-_VOLUMES_NOTE = "The backup is encrypted, except for volumes that run without SIXFOLD_VOLUME_KMS_KEY."
 _POLL_S = 0.1
 _CLOCK = clocks.SystemClock()
 
@@ -85,7 +84,7 @@ async def start(
     Example:  sixfold backup start s3://backups/sixfold --retention-days 14
     """
     summary = await _start(base.get_settings(ctx).data_dir, url, retention_days)
-    return Result(summary, [_format_status(summary), _VOLUMES_NOTE])
+    return Result(summary, _format_status(summary))
 
 
 async def _start(data_dir: Path, url: str, retention_days: int | None) -> BackupSummary:
@@ -96,7 +95,7 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Backup
             raise errors.UsageError(f"the backup goes to {before.url}; run `sixfold backup stop` first")
         backup_settings = before or settings.SystemBackupSettings(url=url, started_ms=clocks.now_ms(_CLOCK))
         retention_days = retention_days or backup_settings.retention_days
-        await asyncio.to_thread(_check_location, data_dir, url, is_new=before is None)
+        await asyncio.to_thread(_check_location, data_dir, url, before)
         await control.remove(data_dir, _SERVICE)
         settings.write(
             data_dir, msgspec.structs.replace(settings.read(data_dir) or backup_settings, retention_days=retention_days)
@@ -122,7 +121,7 @@ def _lock_settings(data_dir: Path) -> contextlib.AbstractAsyncContextManager[Non
     return FileLock(data_dir / "backup.lock").hold(_CLOCK, activity="waiting for another `backup start` or `stop`")
 
 
-def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
+def _check_location(data_dir: Path, url: str, before: settings.SystemBackupSettings | None) -> None:
     """Raises SixfoldError if this system cannot back up to `url`."""
     from sixfold_functions.backup import archive, journal, recorder
     from sixfold_functions.shared.root_key import root_key
@@ -134,8 +133,12 @@ def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
     recorder.check_seal(root_key.load(data_dir))
     backup_archive = archive.Archive(archive.open_system_store(url), root_key.open_root(data_dir))
     sequence = archive.find_newest_sequence(backup_archive.store)
-    if is_new and sequence and journal.resume(data_dir, backup_archive.read_point(sequence).digest) is None:
+    if before is not None:
+        settings.check_store_exists(data_dir, before, sequence)
+    elif sequence and journal.resume(data_dir, backup_archive.read_point(sequence).digest) is None:
         raise OtherWriterError(url)
+    if parts.scheme != "file":
+        backup_archive.check_conditional_writes()
 
 
 @command(app)

@@ -131,7 +131,8 @@ def _install(download: _Download, data_dir: Path, other_zones: set[str], clock: 
     platform.sync_path(data_dir)
 
     replication.make_original(data_dir, backup.root, file_format.decode(backup.root_file).clear, other_zones)
-    volume_client.back_up_volumes(data_dir, volumes.build_volumes_url(backup.url), copy_existing=False)
+    store = volumes.enable_encryption(data_dir, backup.url, backup.root)
+    volume_client.back_up_volumes(data_dir, store.url, copy_existing=False)
     settings.remove(data_dir)
     journal.replace(data_dir, download.entry)
     restore.continue_backup(backup, data_dir, clock)

@@ -67,6 +67,11 @@ class Backup(NamedTuple):
     root: file_format.KeySet
     seal: Seal
 
+    def list_volumes(self, at_ms: int) -> list[volume_client.VolumeBackup]:
+        """Returns the backups of the volumes, in their history at that time. This call blocks."""
+        key = volume_client.derive_store_key(self.root)
+        return volume_client.list_volume_backups(volumes.build_volumes_url(self.url), at_ms, key=key)
+
 
 class RestorePlan(NamedTuple):
     """The plan of a restore: the restore point, the volumes that are left out, and warnings."""
@@ -97,7 +102,7 @@ class VerificationReport(msgspec.Struct, frozen=True, kw_only=True):
     volumes: list[str]
     findings: list[str]
     warnings: list[str]
-    """What a restore would leave out, and what is not encrypted."""
+    """What a restore would leave out."""
 
 
 def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
@@ -170,7 +175,7 @@ def plan_restore(backup: Backup, at_ms: int | None) -> RestorePlan:
             f"{backup.damage}. For the last second before it, use --to {times.format_time(newest.at_ms)}"
         )
     point = newest if at_ms is None else backup.archive.find_point_at(newest, at_ms)
-    stored = volume_client.list_volume_backups(volumes.build_volumes_url(backup.url), point.cut_ms)
+    stored = backup.list_volumes(point.cut_ms)
     while at_ms is None and (behind := volumes.find_lagging(point.volume_lsns, point.cut_ms, stored)):
         if point.sequence == newest.first or newest.at_ms - point.at_ms > 6 * SILENCE_MS:
             raise BackupError(
@@ -290,16 +295,16 @@ async def restore(
             plan.warnings.extend(_KAFKA_WARNINGS)
         import_url = "" if keeps_topics else bus_url
         await asyncio.to_thread(_write_all, backup, plan, data_dir, import_url, restore_pause, clock, progress)
+        url = (await asyncio.to_thread(volumes.enable_encryption, data_dir, backup.url, backup.root)).url
         restored = []
         if keeps_topics:  # database servers need their snapshots before the backup service runs
-            url = volumes.build_volumes_url(backup.url)
             await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
         else:
             async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True) as bus:
                 process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
                 restored = await volume_client.restore_volumes(
                     process,
-                    volumes.build_volumes_url(backup.url),
+                    url,
                     point.cut_ms,
                     without=plan.later_volumes,
                     progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
@@ -434,6 +439,7 @@ def continue_backup(backup: Backup, data_dir: Path, clock: clocks.Clock) -> None
         started_ms=clocks.now_ms(clock),
         retention_days=backup.newest.retention_days,
         takes_over_after=backup.last_sequence,
+        has_points=True,
     )
     settings.write(data_dir, backup_settings)
 
@@ -493,7 +499,8 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
     """Reads, decrypts and checks every object that a restore to any time needs. Writes nothing. Raises StoreError."""
     ranges, findings = await asyncio.to_thread(_verify_points, backup, progress)
     progress("volumes")
-    reports = await volume_client.verify_volumes(volumes.build_volumes_url(backup.url))
+    key = volume_client.derive_store_key(backup.root)
+    reports = await volume_client.verify_volumes(volumes.build_volumes_url(backup.url), key=key)
     findings += [
         f"volume {report.volume}: {finding.object} {finding.problem}"
         for report in reports
@@ -513,10 +520,7 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
         restorable=[(times.format_time(first_ms), times.format_time(last_ms)) for first_ms, last_ms in ranges],
         volumes=[report.volume for report in reports],
         findings=findings,
-        warnings=warnings
-        + volumes.format_unencrypted_warning(
-            report.volume for report in reports if report.records and not report.encrypted
-        ),
+        warnings=warnings,
     )
 
 
@@ -525,7 +529,7 @@ def _compute_earliest_ms(backup: Backup, last: RestorePoint) -> int:
 
     `last` must be a usable restore point; the result is never later than its time. This call blocks.
     """
-    stored = volume_client.list_volume_backups(volumes.build_volumes_url(backup.url), last.cut_ms)
+    stored = backup.list_volumes(last.cut_ms)
     started_at_ms = max((volume_backup.earliest_ms for volume_backup in stored), default=0)
     return min(last.at_ms, (started_at_ms + archive.IDLE_MS) // 1000 * 1000)  # its point may be IDLE_MS older
 

@@ -12,7 +12,7 @@ import collections
 import contextlib
 import hashlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 import msgspec
@@ -47,6 +47,7 @@ RETRY_S_MAX = 300.0
 LAST_POINT_S = 3.0
 """Time limit for the last restore point when the service stops."""
 _PENDING_POINTS_MAX = 3600
+_LISTING_EVERY_POINTS = 100
 _log = structlog.get_logger()
 
 
@@ -86,15 +87,11 @@ class BackupWriter:
         self._deleted_before = 0
         self._root_file = b""
 
-    async def open(self, *, has_points: bool) -> None:
+    async def open(self) -> None:
         """Finds the newest restore point in the backup, and checks that this system wrote it."""
         data_dir = self._process.data_dir
         sequence = await asyncio.to_thread(archive.find_newest_sequence, self.archive.store)
-        if has_points and not sequence:
-            raise BackupError(
-                f"{self._settings.url} has no restore points any more; mount it again. If they are lost, `sixfold "
-                "backup start` with this URL makes a new full copy"
-            )
+        await asyncio.to_thread(settings.check_store_exists, data_dir, self._settings, sequence)
         cursor = None
         if sequence:
             try:
@@ -239,8 +236,8 @@ class BackupWriter:
             raise OtherWriterError(self._settings.url)
         if last is not None:
             self.archive.require_point(last.sequence)
-        if self._settings.takes_over_after:
-            self._settings = msgspec.structs.replace(self._settings, takes_over_after=0)
+        if self._settings.takes_over_after or not self._settings.has_points:
+            self._settings = msgspec.structs.replace(self._settings, takes_over_after=0, has_points=True)
             settings.write(data_dir, self._settings)
         if cut.root_file != self._root_file:
             self.archive.delete_other_roots(cut.root_file)
@@ -312,7 +309,8 @@ class BackupService:
         self._url = ""
         self._failed_uploads = 0
         self._pending_points: collections.deque[_PendingPoint] = collections.deque(maxlen=_PENDING_POINTS_MAX)
-        self._volumes: list[volume_client.VolumeBackup] = []
+        self._volumes: dict[str, volume_client.VolumeBackup] = {}
+        self._encryption: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Backs up the changes once per second, and one last time after the process was asked to stop."""
@@ -346,6 +344,8 @@ class BackupService:
         """Stops the running backup, and drops its encryption key from memory."""
         if self._writer is not None:
             await self._writer.close()
+        if self._encryption is not None:
+            await cancel_and_wait(self._encryption)
         self._writer = None
 
     async def _run_step(self) -> None:
@@ -354,14 +354,11 @@ class BackupService:
         if point is not None:
             self._pending_points.append(_PendingPoint(point.at_ms, point.cut_ms, point.volume_lsns))
         if not self._url and point is not None:
-            url = volumes.build_volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
-            await asyncio.to_thread(volume_client.back_up_volumes, self._process.data_dir, url)
-            self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, url)
-            if zones.is_multi_zone():  # a zone needs the store's URL to take over
-                await zone_client.notify(self._process)
-            self._url = url
-        if self._url and self._pending_points and self._find_lagging_volumes(self._pending_points[-1]):
-            self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, self._url)
+            await self._move_volumes()
+        elif point is not None and point.sequence % _LISTING_EVERY_POINTS == 0:
+            await self._list_volumes()  # the retention also changes the backups of idle volumes
+        elif self._pending_points and (lagging := self._find_lagging_volumes(self._pending_points[-1])):
+            await self._list_volumes(lagging)
         latest_ms = self.status.latest_ms
         # A point with the lost records of a deleted volume is never reached. It must not hold up the later ones.
         unreached = sum(1 for _ in itertools.takewhile(self._find_lagging_volumes, reversed(self._pending_points)))
@@ -371,13 +368,32 @@ class BackupService:
             earliest_ms=max(
                 [
                     writer.earliest_ms or self.status.earliest_ms,
-                    *(volume_backup.earliest_ms for volume_backup in self._volumes),
+                    *(volume_backup.earliest_ms for volume_backup in self._volumes.values()),
                 ]
             ),
             latest_ms=latest_ms,
             sequence=0 if writer.newest is None else writer.newest.point.sequence,
             warnings=[*filter(None, [writer.warning]), *self._collect_warnings()],
         )
+
+    async def _move_volumes(self) -> None:
+        """Makes the volumes back up to the store. Call it when a stored point has shown that the store is ours."""
+        data_dir = self._process.data_dir
+        store = await asyncio.to_thread(
+            volumes.enable_encryption, data_dir, self._read_settings().url, self._vault.root
+        )
+        await asyncio.to_thread(volume_client.back_up_volumes, data_dir, store.url)
+        self._encryption = asyncio.create_task(_encrypt_old_objects(store, self._process.clock))
+        self._url = store.url
+        self._volumes = {}
+        await self._list_volumes()
+        if zones.is_multi_zone():  # a zone needs the store's URL to take over
+            await zone_client.notify(self._process)
+
+    async def _list_volumes(self, names: Collection[str] = ()) -> None:
+        key = volume_client.derive_store_key(self._vault.root)
+        backups = await asyncio.to_thread(volume_client.list_volume_backups, self._url, key=key, volumes=names)
+        self._volumes.update({volume_backup.volume: volume_backup for volume_backup in backups})
 
     def _read_settings(self) -> settings.SystemBackupSettings:
         backup_settings = settings.read(self._process.data_dir)
@@ -392,26 +408,32 @@ class BackupService:
         self._writer = BackupWriter(
             self._process, self._vault, Archive(self._open_store(backup_settings.url), root), backup_settings
         )
-        await self._writer.open(has_points=bool(self.status.sequence))
+        await self._writer.open()
         return self._writer
 
     def _find_lagging_volumes(self, point: _PendingPoint) -> dict[str, int]:
-        return volumes.find_lagging(point.volume_lsns, point.cut_ms, self._volumes)
+        return volumes.find_lagging(point.volume_lsns, point.cut_ms, self._volumes.values())
 
     def _collect_warnings(self) -> list[str]:
-        warnings = volumes.format_unencrypted_warning(
-            volume_backup.volume
-            for volume_backup in self._volumes
-            if volume_backup.last_lsn and not volume_backup.encrypted
-        )
-        if self._writer is not None:
-            warnings += volumes.format_left_out_warning(self._writer.foreign_topics)
+        warnings = [] if self._writer is None else volumes.format_left_out_warning(self._writer.foreign_topics)
         if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
             names = ", ".join(self._find_lagging_volumes(self._pending_points[0]))
             warnings.append(
                 f"waiting for the backup of volume {names}; see `sixfold status` and `sixfold logs volume.backup`"
             )
         return warnings
+
+
+async def _encrypt_old_objects(store: volume_client.VolumeStore, clock: clocks.Clock) -> None:
+    while True:
+        names = store.encrypt_old_objects()
+        try:
+            while await asyncio.to_thread(next, names, None):
+                pass
+            return
+        except errors.SixfoldError as error:
+            _log.warning("cannot encrypt older objects; retrying", action="backup.encryption.failed", error=str(error))
+            await clock.sleep(RETRY_S_MAX)
 
 
 async def run(process: Process) -> None:

@@ -24,6 +24,8 @@ class SystemBackupSettings(msgspec.Struct, frozen=True, kw_only=True):
     takes_over_after: int = 0
     """Set by a restore, until the first restore point: the sequence of the lost system's last point. If the store has
     later points, their system may have a newer root key file, which this system would delete."""
+    has_points: bool = False
+    """Whether the store has had a restore point. Then an empty one is lost or not mounted."""
 
 
 class SystemBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +86,15 @@ def write_status(data_dir: Path, status: SystemBackupStatus) -> None:
     draft = data_dir / DIRECTORY / "status.draft"
     draft.write_bytes(STATUS.encode(status))
     draft.replace(draft.with_suffix(".json"))
+
+
+def check_store_exists(data_dir: Path, settings: SystemBackupSettings, newest_sequence: int) -> None:
+    """Raises BackupError if the store has had restore points, and now has none."""
+    if not newest_sequence and (settings.has_points or read_status(data_dir).sequence):
+        raise BackupError(
+            f"{settings.url} has no restore points any more; mount it again. If they are lost, run `sixfold backup "
+            "stop --force`, and start the backup again"
+        )
 
 
 def compute_age_s(settings: SystemBackupSettings, status: SystemBackupStatus, now_ms: int) -> float:

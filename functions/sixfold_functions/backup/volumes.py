@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from sixfold.bus import binding, own_events, reader
@@ -11,7 +12,8 @@ from sixfold.bus.base import TopicPartition
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
 from sixfold_events.types.volume import REDO_TOPIC, VolumeDurableAdvanced
-from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup, belongs_to_database
+from sixfold_functions.shared.root_key.file_format import KeySet
+from sixfold_functions.volume.client import TOPIC_PATTERN, VolumeBackup, VolumeStore, derive_store_key
 
 _TRACKER_PATTERN = r"volume\.tracker(\..+)?"
 _REPORTS_PATTERN = r"mysql\.servers(\.[a-z0-9-]+)?|system\.zones"
@@ -19,20 +21,6 @@ EXCLUDED_PATTERNS = (TOPIC_PATTERN, _TRACKER_PATTERN, _REPORTS_PATTERN)
 """Patterns for the topics and groups of volumes, and for the reports of database servers and zones. They are only
 transport, and a restored volume needs them empty."""
 _DURABLE = VolumeDurableAdvanced.__event__.topic
-
-
-def format_unencrypted_warning(names: Iterable[str]) -> list[str]:
-    """Returns a list with one warning, which says that the volumes in `names` are not encrypted in the backup.
-
-    The warning omits volumes of databases, because a database encrypts its own data. If no other volume remains, the
-    list is empty.
-    """
-    joined_names = ", ".join(name for name in names if not belongs_to_database(name))
-    warning = (
-        f"records and snapshots of volume {joined_names} are not encrypted in the store; a volume is encrypted only if "
-        "SIXFOLD_VOLUME_KMS_KEY is set before its first record"
-    )
-    return [warning] if joined_names else []
 
 
 def format_left_out_warning(foreign_topics: Collection[str]) -> list[str]:
@@ -85,6 +73,13 @@ def _imitates_volume(topic: str, left_out: Collection[str]) -> bool:
 def build_volumes_url(url: str) -> str:
     """Returns the URL of the volumes' backups inside the backup at `url`."""
     return f"{url.rstrip('/')}/volumes"
+
+
+def enable_encryption(data_dir: Path, url: str, root: KeySet) -> VolumeStore:
+    """Makes the volumes of `data_dir` encrypt their part of the backup at `url`. This call blocks. Raises SixfoldError."""
+    store = VolumeStore(build_volumes_url(url), data_dir, derive_store_key(root))
+    store.enable_encryption()
+    return store
 
 
 class _Announcement(NamedTuple):

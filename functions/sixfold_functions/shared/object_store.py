@@ -7,25 +7,32 @@ sync files to disk and takes 6 MB. It writes an object to a temporary file, whic
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import re
 import stat
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from sixfold import errors, platform
 
 if TYPE_CHECKING:
-    from obstore.store import ObjectStore
+    from obstore.store import ClientConfig, ObjectStore
 
 SCHEMES = ("file", "s3", "gs", "az", "memory")
 _TEMPORARY = re.compile(r"#\d+$")
 """The end of the name of a file that is being written, or was left by a crash."""
 _LISTING_PASSES_MAX = 5
 """Ends the listing of a directory that gets new files all the time."""
+STALL_S = 8
+"""A request is repeated if the server is silent for this long. That leaves time for another within a push's 25 s."""
+UPLOAD_BYTES_PER_S_MIN = 100_000
+"""An upload shows no progress, so its time limit follows its size."""
+_DOWNLOAD_S_MAX = 3600
+_CREATE_ATTEMPTS_MAX = 3
 
 
 class StoreError(errors.SixfoldError):
@@ -56,8 +63,8 @@ class Store(Protocol):
     def url(self) -> str:
         """The store's URL without credentials."""
 
-    def names(self, prefix: str = "") -> list[ObjectInfo]:
-        """All objects below the directory `prefix`, sorted by name."""
+    def names(self, prefix: str = "", after: str = "") -> list[ObjectInfo]:
+        """The objects below the directory `prefix` whose names sort behind `after`, sorted by name."""
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         """Returns the content of the object `name`, or up to `size` bytes of it from the offset `start`.
@@ -66,7 +73,10 @@ class Store(Protocol):
         """
 
     def create(self, name: str, data: bytes) -> bool:
-        """Creates an object atomically. Returns False and changes nothing if it already exists."""
+        """Creates an object atomically. Returns False and changes nothing if it already exists.
+
+        May return True if it exists with this content, because the response to an earlier request can be lost.
+        """
 
     def replace(self, name: str, data: bytes) -> None:
         """Writes an object atomically. Replaces an existing one."""
@@ -78,13 +88,15 @@ class Store(Protocol):
 class ObjectsStore:
     """An object store in S3, Google Cloud Storage, Azure or memory, accessed with the library obstore."""
 
-    def __init__(self, store: ObjectStore, url: str) -> None:
-        self._store = store
+    def __init__(self, open_client: Callable[[int], ObjectStore], url: str) -> None:
+        """`open_client` takes the time limit of uploads in seconds; 0 gives the client for all other requests."""
+        self._open_client = open_client
+        self._store = open_client(0)
         self.url = url
 
-    def names(self, prefix: str = "") -> list[ObjectInfo]:
+    def names(self, prefix: str = "", after: str = "") -> list[ObjectInfo]:
         with self._translate_errors("list", prefix):
-            rows = itertools.chain.from_iterable(self._store.list(prefix=prefix or None))
+            rows = itertools.chain.from_iterable(self._store.list(prefix=prefix or None, offset=after or None))
             return sorted(ObjectInfo(row["path"], row["size"]) for row in rows)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
@@ -94,18 +106,32 @@ class ObjectsStore:
             return bytes(self._store.get_range(name, start=start, length=size))
 
     def create(self, name: str, data: bytes) -> bool:
+        for _ in range(_CREATE_ATTEMPTS_MAX - 1):
+            try:
+                return self._create(name, data)
+            except ObjectMissingError:  # 409: another request for this name is in progress
+                continue
+            except StoreError as error:  # obstore does not repeat a conditional request after a timeout
+                if "kind: Timeout" not in str(error.__cause__):
+                    raise
+        return self._create(name, data)
+
+    def _create(self, name: str, data: bytes) -> bool:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
-        with self._translate_errors("write", name):
-            try:
-                self._store.put(name, data, mode="create", use_multipart=False)
-            except AlreadyExistsError, PreconditionError:
-                return False
+        with self._translate_errors("write", name), contextlib.suppress(AlreadyExistsError, PreconditionError):
+            self._open_upload_client(len(data)).put(name, data, mode="create", use_multipart=False)
             return True
+        return self.read(name) == data
 
     def replace(self, name: str, data: bytes) -> None:
         with self._translate_errors("write", name):
-            self._store.put(name, data, use_multipart=False)
+            self._open_upload_client(len(data)).put(name, data, use_multipart=False)
+
+    def _open_upload_client(self, size: int) -> ObjectStore:
+        # Each time limit needs a client of its own, so they are powers of two.
+        doublings = (size // (UPLOAD_BYTES_PER_S_MIN * STALL_S)).bit_length()
+        return self._open_client(STALL_S << doublings)
 
     def delete(self, name: str) -> None:
         with self._translate_errors("delete", name), contextlib.suppress(FileNotFoundError):
@@ -123,7 +149,9 @@ def _translate_errors(url: str, verb: str, name: str, *library_errors: type[Exce
     try:
         yield
     except FileNotFoundError:
-        raise ObjectMissingError(f"{url} has no object {name}") from None
+        if verb == "read":
+            raise ObjectMissingError(f"{url} has no object {name}") from None
+        raise StoreError(f"{url}: failed to {verb} {name}: the bucket or directory does not exist; create it") from None
     except failures as error:
         reason = str(error).partition("\n")[0]
         raise StoreError(
@@ -132,18 +160,18 @@ def _translate_errors(url: str, verb: str, name: str, *library_errors: type[Exce
         ) from error
 
 
-def _iter_entries(directory: Path) -> Iterator[Path]:
-    """Yields the entries of `directory` by name, and then those that were created meanwhile."""
-    visited: set[Path] = set()
+def _iter_entries(directory: Path) -> Iterator[str]:
+    """Yields the names in `directory` in order, and then those that were created meanwhile."""
+    visited: set[str] = set()
     for _ in range(_LISTING_PASSES_MAX):
         try:
-            paths = set(directory.iterdir()) - visited
+            names = set(os.listdir(directory)) - visited
         except FileNotFoundError, NotADirectoryError:
             return
-        if not paths:
+        if not names:
             return
-        yield from sorted(paths, key=str)
-        visited |= paths
+        yield from sorted(names)
+        visited |= names
 
 
 class DirectoryStore:
@@ -158,21 +186,26 @@ class DirectoryStore:
         self._count = itertools.count()
         self._has_existed = False
 
-    def names(self, prefix: str = "") -> list[ObjectInfo]:
+    def names(self, prefix: str = "", after: str = "") -> list[ObjectInfo]:
         with _translate_errors(self.url, "list", prefix):
             self._has_existed = self._has_existed or self._directory.is_dir()
-            return sorted(self._list_objects(self._locate(prefix)))
+            return sorted(self._list_objects(self._locate(prefix), after))
 
-    def _list_objects(self, directory: Path) -> Iterator[ObjectInfo]:
-        for path in _iter_entries(directory):
+    def _list_objects(self, directory: Path, after: str) -> Iterator[ObjectInfo]:
+        prefix = "".join(f"{part}/" for part in directory.relative_to(self._directory).parts)
+        for entry in _iter_entries(directory):
+            name = prefix + entry
+            if f"{name}/" < after and not after.startswith(f"{name}/"):
+                continue
+            path = directory / entry
             try:
                 status = path.stat()
             except FileNotFoundError:  # it was deleted meanwhile
                 continue
             if stat.S_ISDIR(status.st_mode):
-                yield from self._list_objects(path)
-            elif not _TEMPORARY.search(path.name):
-                yield ObjectInfo(path.relative_to(self._directory).as_posix(), status.st_size)
+                yield from self._list_objects(path, after)
+            elif name > after and not _TEMPORARY.search(name):
+                yield ObjectInfo(name, status.st_size)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not self._directory.is_dir():
@@ -212,9 +245,9 @@ class DirectoryStore:
     def _write_temporary(self, name: str, data: bytes) -> Iterator[tuple[Path, Path]]:
         """Writes `data` to a synced temporary file. Yields its path and the final path of the object `name`."""
         path = self._locate(name)
+        if self._has_existed and not self._directory.exists():
+            raise StoreError(f"{self.url}: the directory is gone; mount it again, or create it if it is lost")
         for missing in reversed([parent for parent in path.parents if not parent.exists()]):
-            if missing == self._directory and self._has_existed:
-                raise StoreError(f"{self.url}: the directory is gone; mount it again, or create it if it is lost")
             missing.mkdir(exist_ok=True, mode=0o700)
             platform.sync_path(missing.parent)
         self._has_existed = True
@@ -251,18 +284,31 @@ def open_store(url: str) -> Store:
             f"{_redact_url(url)}: the URL of a backup must not contain credentials, because it is shown and "
             "stored; set them in the environment"
         )
-    import obstore.exceptions
-    from obstore.store import S3Store, from_url
+    if parts.scheme == "memory":
+        from obstore.store import MemoryStore
 
-    allow_http = os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://")
+        memory = MemoryStore()
+        return ObjectsStore(lambda _: memory, url)
+    return ObjectsStore(functools.partial(_open_client, url), url)
+
+
+@functools.lru_cache(64)
+def _open_client(url: str, upload_s_max: int) -> ObjectStore:
+    """A client is shared, because it keeps its connections and its temporary credentials."""
+    from obstore.exceptions import BaseError
+    from obstore.store import from_url
+
+    options: ClientConfig = {"timeout": f"{upload_s_max or _DOWNLOAD_S_MAX}s"}
+    if not upload_s_max:  # it would also end an upload
+        options["read_timeout"] = f"{STALL_S}s"
+    endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
+    if url.startswith("s3:") and endpoint.startswith("http://"):
+        options["allow_http"] = True
     try:
-        backend = (
-            S3Store.from_url(url, client_options={"allow_http": allow_http}) if parts.scheme == "s3" else from_url(url)
-        )
-    except (obstore.exceptions.BaseError, ValueError) as error:
+        return from_url(url, client_options=options)
+    except (BaseError, ValueError) as error:
         reason = str(error).partition("\n")[0]
         raise errors.UsageError(f"cannot open {_redact_url(url)}: {reason}") from error
-    return ObjectsStore(backend, url)
 
 
 def _redact_url(url: str) -> str:
@@ -279,8 +325,8 @@ class PrefixedStore:
         self._directory = directory.rstrip("/") + "/"
         self.url = store.url
 
-    def names(self, prefix: str = "") -> list[ObjectInfo]:
-        objects = self._store.names(self._directory + prefix)
+    def names(self, prefix: str = "", after: str = "") -> list[ObjectInfo]:
+        objects = self._store.names(self._directory + prefix, after and self._directory + after)
         return [
             ObjectInfo(stored_object.name.removeprefix(self._directory), stored_object.size)
             for stored_object in objects

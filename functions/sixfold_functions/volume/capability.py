@@ -57,6 +57,7 @@ capability = Capability(
         "sixfold_functions.volume.settings:BACKUP_URLS",
         "sixfold_functions.volume.settings:DEFAULT_URLS",
         "sixfold_functions.volume.settings:HOME_STORE",
+        "sixfold_functions.volume.settings:STORE_NOTE",
     ),
     bus_checks={
         "volume-quorum": "sixfold_functions.volume.checks:check_quorum",

@@ -40,6 +40,7 @@ from sixfold_functions.volume import discovery, errors, status, topics
 from sixfold_functions.volume.backup.archive import BackupError
 from sixfold_functions.volume.backup.object_format import ObjectDamagedError
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
+from sixfold_functions.volume.backup.stores import VolumeStore, derive_store_key
 from sixfold_functions.volume.backup.system import (
     RestoredVolume,
     VolumeBackup,
@@ -129,6 +130,7 @@ __all__ = [
     "VolumeLimitError",
     "VolumeReplica",
     "VolumeState",
+    "VolumeStore",
     "VolumeWriter",
     "WriterSettings",
     "assign_zones",
@@ -136,6 +138,7 @@ __all__ = [
     "belongs_to_database",
     "delete_local_nodes",
     "delete_volume",
+    "derive_store_key",
     "find_placement_problems",
     "get_node_directory",
     "is_spread",

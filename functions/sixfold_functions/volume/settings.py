@@ -70,6 +70,8 @@ class HomeStore(NamedTuple):
 
 HOME_STORE = StateFile("volume/_home-store", HomeStore, on_damage="refuse", fix="delete it, and restart `sixfold up`")
 """Exists only outside the home zone."""
+STORE_NOTE = StateFile("volume/_stores/*", bytes, on_damage="recreate")
+"""Says that a store has existed, and has its key; see `backup/stores.py`."""
 
 
 def _get_default_url(data_dir: Path) -> str:

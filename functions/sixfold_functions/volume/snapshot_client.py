@@ -23,6 +23,7 @@ from sixfold_functions.volume import node_client, settings, shared_store, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
 from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, find_earliest_ms
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.backup.uploader import FencedError, RecordsDeletedError, create_service
 from sixfold_functions.volume.encryption import cipher
 from sixfold_functions.volume.encryption.key_provider import wait_for_kms
@@ -73,11 +74,9 @@ class Snapshots:
         )
 
     async def _open_archive(self, volume: str) -> archive.Archive:
-        if self._url:
-            store = object_store.open_store(self._url)
-        else:
-            store = await asyncio.to_thread(shared_store.open_store, self._process.data_dir)
-        backup = archive.Archive(store, volume)
+        data_dir = self._process.data_dir
+        url = self._url or (await asyncio.to_thread(shared_store.open_store, data_dir)).url
+        backup = archive.Archive(VolumeStore(url, data_dir), volume)
         await asyncio.to_thread(backup.refresh)
         return backup
 

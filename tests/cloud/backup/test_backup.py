@@ -623,12 +623,26 @@ async def test_a_store_that_is_unmounted_for_a_while_gets_no_gap(system: System,
     await system.restart()
     assert not await system.backup.step()
     assert "mount it again" in system.backup.status.problem
-    assert system.objects() == []
+    (system.data_dir / settings.STATUS.pattern).unlink()
+    with pytest.raises(BackupError, match="mount it again"):
+        await cli._start(system.data_dir, system.store.as_uri(), 3)
+    assert list(system.store.rglob("*")) == []
 
     mounted.replace(system.store)
     await system.step()
     assert ((await system.run_restore()) / "pipeline" / "secret").read_bytes() == b"new"
     assert (await restore.verify(system.open_backup())).findings == []
+
+
+async def test_a_lost_store_is_created_again_after_a_forced_stop(system: System) -> None:
+    await system.step()
+    await system.backup.close()
+    shutil.rmtree(system.store)
+    await cli._stop(system.data_dir, force=True)
+    await cli._start(system.data_dir, system.store.as_uri(), None)
+    await system.restart()
+    await system.step()
+    assert await content(await system.run_restore()) == await content(system.data_dir)
 
 
 def test_a_directory_store_is_not_created_a_second_time(tmp_path: Path) -> None:

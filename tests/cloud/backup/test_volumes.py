@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,7 +21,7 @@ from sixfold import errors, publisher
 from sixfold.bus import TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold_events.types.volume import VolumeDurableAdvanced
-from sixfold_functions.backup import cli, restore, settings, volumes
+from sixfold_functions.backup import cli, restore, settings
 from sixfold_functions.shared import object_store
 from sixfold_functions.volume import client
 from sixfold_functions.volume.backup import archive, snapshots
@@ -37,7 +39,7 @@ async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 def open_current_backup(data_dir: Path) -> archive.Archive:
     """The volume's backup, where its services would look for it."""
-    return sample_backups.open_archive(object_store.open_store(client.list_backup_urls(data_dir)[-1]), volume=NAME)
+    return sample_backups.open_archive(client.VolumeStore(client.list_backup_urls(data_dir)[-1], data_dir), volume=NAME)
 
 
 def states(data_dir: Path) -> list[bytes]:
@@ -80,7 +82,7 @@ async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_ho
     await system.step()
     verified = await restore.verify(system.open_backup())
     assert (verified.volumes, verified.findings) == ([NAME], [])
-    assert system.backup.status.warnings == verified.warnings == volumes.format_unencrypted_warning([NAME])
+    assert system.backup.status.warnings == verified.warnings == []
     shutil.rmtree(system.data_dir / "backups")
     target = await system.run_restore()
     async with in_process_cluster.running(target, name=NAME) as volume:
@@ -94,6 +96,55 @@ async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_ho
         backup = open_current_backup(data_dir)
         assert (backup.url, backup.timeline, backup.chain.last_lsn) == ((data_dir / "backups").as_uri(), timeline, 4)
         assert states(data_dir) == [b"state at 4"]
+
+
+def find_plaintext(store: Path) -> list[Path]:
+    files = (path for path in store.rglob("*") if path.is_file())
+    return [path for path in files if re.search(rb"record \d|state at|committed_ms", path.read_bytes())]
+
+
+async def test_the_store_gets_no_record_or_snapshot_in_plaintext(system: System) -> None:
+    await create_pruned_volume(system)
+    assert len(find_plaintext(system.data_dir / "backups")) == 3
+    await system.step()
+    await append(system, 5)
+    sample_backups.store_snapshot_at(open_current_backup(system.data_dir), 6)
+    assert find_plaintext(system.store) == []
+    assert states(system.data_dir) == [b"state at 4", b"state at 6"]
+
+
+@pytest.mark.integrity
+async def test_an_older_backup_restores_before_while_and_after_it_is_encrypted(
+    system: System, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async def check_copy(name: str, last_lsn: int) -> None:
+        copy = dataclasses.replace(system, store=shutil.copytree(system.store, tmp_path / name))
+        assert not (await restore.verify(copy.open_backup())).findings
+        target = await copy.run_restore()
+        async with in_process_cluster.running(target, name=NAME) as volume:
+            assert await volume.read(first_lsn=4) == [b"record %d" % lsn for lsn in range(4, last_lsn + 1)]
+        assert states(target) == [b"state at 4"]
+
+    with monkeypatch.context() as patched:
+        patched.setattr(client.VolumeStore, "encrypt_old_objects", lambda _: iter(()))
+        with monkeypatch.context() as older_version:
+            older_version.setattr(client.VolumeStore, "enable_encryption", lambda _: None)
+            await create_pruned_volume(system)
+            await system.step()
+        await check_copy("old", 4)
+
+        await system.restart()
+        await system.step()
+        await append(system, 5)
+        await system.step()
+        assert len(find_plaintext(system.store)) == 3
+        await check_copy("mixed", 6)
+
+    await system.restart()
+    await system.step()
+    await eventually(lambda: (system.store / "volumes/_all-encrypted").exists(), "the old objects are encrypted")
+    assert find_plaintext(system.store) == []
+    await check_copy("new", 6)
 
 
 async def test_a_move_that_fails_at_any_write_is_finished_later(

@@ -20,7 +20,8 @@ from sixfold.files.state_file import StateFile
 from sixfold_functions.shared import object_store
 from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError, Store
 from sixfold_functions.volume import settings, topics
-from sixfold_functions.volume.backup import archive, chain, snapshots, timeline
+from sixfold_functions.volume.backup import archive, chain, object_cipher, snapshots, timeline
+from sixfold_functions.volume.backup.stores import VolumeStore
 
 ANY_EPOCH = 1 << 63
 PASSES_MAX = 20
@@ -78,6 +79,7 @@ def move(
         _finish(data_dir, progress)
         old_url = settings.list_backup_urls(data_dir)[-1]
         if old_url != url:
+            VolumeStore(url, data_dir).prepare()
             for volume in _list_volumes(old_url, excluded_volumes):
                 _copy(data_dir, volume, old_url, url, progress, overwrite=True)
             local.replace(_PENDING, PENDING_MOVE.encode(_PendingMove(old_url, list(excluded_volumes))))
@@ -156,7 +158,7 @@ def _copy(data_dir: Path, volume: str, old_url: str, url: str, progress: Progres
 
     With `overwrite`, it also copies objects that are there but differ.
     """
-    source, target = (archive.Archive(object_store.open_store(store_url), volume) for store_url in (old_url, url))
+    source, target = (archive.Archive(VolumeStore(store_url, data_dir), volume) for store_url in (old_url, url))
     source.refresh()
     target.refresh()
     epoch = _read_epoch(data_dir, volume)
@@ -183,7 +185,7 @@ def _copy(data_dir: Path, volume: str, old_url: str, url: str, progress: Progres
             items, itertools.accumulate(source_item.size for source_item in items), strict=True
         ):
             try:
-                if target_items.get(item.name) != item or not _is_same(source.store, target.store, item):
+                if item.name not in target_items or not _is_same(source, target, item, target_items[item.name]):
                     target.store.replace(item.name, source.store.read(item.name))
                 copied_names.add(item.name)
             except ObjectMissingError:  # merged into an object that the next listing has
@@ -199,9 +201,12 @@ def _parse_timeline_number(name: str) -> int:
     return int(name.rpartition("-")[2]) if snapshots.parse_manifest_lsn(name) else timeline.split_name(name)[0]
 
 
-def _is_same(source: Store, target: Store, item: ObjectInfo) -> bool:
+def _is_same(source: archive.Archive, target: archive.Archive, item: ObjectInfo, target_item: ObjectInfo) -> bool:
+    smaller, larger = sorted((item.size, target_item.size))
+    if larger not in (smaller, object_cipher.compute_stored_size(smaller)):  # only one of them may be encrypted
+        return False
     size = min(item.size, _COMPARED_BYTES)
-    return not size or source.read(item.name, 0, size) == target.read(item.name, 0, size)
+    return not size or source.store.read(item.name, 0, size) == target.store.read(item.name, 0, size)
 
 
 def _check_same_history(source: archive.Archive, target: archive.Archive, own_timelines: Collection[int]) -> None:

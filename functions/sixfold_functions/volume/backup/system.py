@@ -22,6 +22,7 @@ from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, disk, settings, topics
 from sixfold_functions.volume.backup import keys, relocation, restore, timeline, verify
 from sixfold_functions.volume.backup.archive import Archive, list_volumes
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.protocol import placement
 
 _REQUESTS = "volume/_restores"
@@ -38,7 +39,6 @@ class VolumeBackup(msgspec.Struct, frozen=True, kw_only=True):
     """0 if the backup has all records from the first one on. Before that record the volume is empty."""
     latest_ms: int
     last_lsn: int
-    encrypted: bool
 
 
 class RestoredVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,17 +77,20 @@ def back_up_volumes(
         relocation.abandon(data_dir, url)
 
 
-def list_volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
+def list_volume_backups(
+    url: str, at_ms: int | None = None, *, key: bytes = b"", volumes: Collection[str] = ()
+) -> list[VolumeBackup]:
     """Returns, for each volume that is backed up at `url`, the range of times to which it can be restored.
 
     A volume is listed once its backup has started, even if it has no records. The end of the range (`latest_ms`) is
     less than 10 s old while the volume runs, and does not advance otherwise. If a volume was restored after the time
-    `at_ms`, the result describes its history without that restore. This call blocks and needs only the object store.
-    Raises StoreError.
+    `at_ms`, the result describes its history without that restore. `volumes` limits the result to these volumes.
+
+    This call blocks, and needs only the object store, and its `key` if it is encrypted. Raises StoreError.
     """
-    store = object_store.open_store(url)
+    store = VolumeStore(url, key=key)
     backups = []
-    for volume in list_volumes(store):
+    for volume in volumes or list_volumes(store):
         archive = Archive(store, volume)
         archive.refresh()
         if at_ms is not None and (number := timeline.find_timeline_at(archive.timelines, at_ms)) != archive.timeline:
@@ -98,18 +101,17 @@ def list_volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup
                 earliest_ms=restore.find_earliest_ms(archive) if archive.start_lsn else 0,
                 latest_ms=archive.latest_ms,
                 last_lsn=archive.chain.last_lsn,
-                encrypted=bool(keys.is_encrypted(archive)),
             )
         )
     return backups
 
 
-async def verify_volumes(url: str) -> list[verify.VerificationReport]:
+async def verify_volumes(url: str, *, key: bytes = b"") -> list[verify.VerificationReport]:
     """Reads and checks the backups of all volumes at `url`, with their snapshots. Returns one result per volume.
 
-    A result lists its problems in the field `findings`. Only the object store is needed. Raises StoreError.
+    A result lists its problems in the field `findings`. `key` is that of an encrypted store. Raises StoreError.
     """
-    store = object_store.open_store(url)
+    store = VolumeStore(url, key=key)
     volumes = await asyncio.to_thread(list_volumes, store)
     return [await asyncio.to_thread(verify.verify, Archive(store, volume)) for volume in volumes]
 
@@ -131,7 +133,7 @@ async def restore_volumes(
     The restored volumes continue the backups at `url`; the original system can no longer write to them. After an
     interruption, call this again with the same `at_ms`. Raises RestoreError, StoreError and ObjectDamagedError.
     """
-    store = object_store.open_store(url)
+    store = VolumeStore(url, process.data_dir)
     requests = {}
     for volume in await asyncio.to_thread(list_volumes, store):
         archive = Archive(store, volume)
@@ -213,7 +215,7 @@ async def _read_origin(process: Process, volume: str) -> VolumeRestored | None:
 async def _restore(
     process: Process, volume: str, request: _RestoreRequest, progress: RestoreProgress
 ) -> RestoredVolume:
-    archive = Archive(object_store.open_store(request.url), volume)
+    archive = Archive(VolumeStore(request.url, process.data_dir), volume)
     await complete_restore(process, volume)
     origin = await _read_origin(process, volume)
     assert origin is not None
@@ -267,6 +269,6 @@ def _open_source_archive(process: Process, volume: str, request: _RestoreRequest
 
     If the backup was moved after the request was written, uses its new location.
     """
-    store = object_store.open_store(settings.list_backup_urls(process.data_dir)[-1])
+    store = VolumeStore(settings.list_backup_urls(process.data_dir)[-1], process.data_dir)
     has_moved = store.url != request.url and volume in list_volumes(store)
-    return Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)
+    return Archive(store if has_moved else VolumeStore(request.url, process.data_dir), volume, request.timeline)

@@ -15,10 +15,10 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold_functions.shared import object_store
 from sixfold_functions.volume import node_client, settings
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup import verify as backup_verify
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.protocol import placement
 
 # Options of the commands for backups.
@@ -35,9 +35,10 @@ Source = Annotated[str, typer.Option("--volume", help="The volume that was backe
 New = Annotated[str, typer.Argument(help="Name of the new volume.", metavar="NEW")]
 
 
-def resolve_url(ctx: typer.Context, option: str | None) -> str:
-    """Returns the backup URL that the user has given, or else the one to which the system backs up."""
-    return option or settings.list_backup_urls(base.get_settings(ctx).data_dir)[-1]
+def open_store(ctx: typer.Context, url: str | None) -> VolumeStore:
+    """Opens the store that the user has named, or else the one to which the system backs up."""
+    data_dir = base.get_settings(ctx).data_dir
+    return VolumeStore(url or settings.list_backup_urls(data_dir)[-1], data_dir)
 
 
 class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,14 +73,13 @@ def backups(
 
     Example:  sixfold volume list-backups --from s3://bucket/sixfold
     """
-    url = resolve_url(ctx, source)
-    summaries = _list_backups(url, name)
-    return Result(summaries, _build_table(summaries) if summaries else f"no backups in {url}")
+    store = open_store(ctx, source)
+    summaries = _list_backups(store, name)
+    return Result(summaries, _build_table(summaries) if summaries else f"no backups in {store.url}")
 
 
-def _list_backups(url: str, name: str | None) -> list[BackupSummary]:
+def _list_backups(store: VolumeStore, name: str | None) -> list[BackupSummary]:
     now_ms = clocks.now_ms(clocks.SystemClock())
-    store = object_store.open_store(url)
     volume_names = archive.list_volumes(store)
     if name is not None and name not in volume_names:
         raise archive.BackupError(archive.describe_missing_backup(store, name))
@@ -148,7 +148,7 @@ async def verify(
 
     Example:  sixfold volume verify --deep
     """
-    backup = archive.Archive(object_store.open_store(resolve_url(ctx, source)), volume)
+    backup = archive.Archive(open_store(ctx, source), volume)
     report = await asyncio.to_thread(backup_verify.verify, backup)
     if not report.objects:
         raise archive.BackupError(archive.describe_missing_backup(backup.root_store, volume))

@@ -16,10 +16,10 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
-from sixfold_functions.shared import object_store
 from sixfold_functions.volume import deletion, discovery, disk, node_client, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.cli import backups
 from sixfold_functions.volume.local_cluster import LocalCluster
 from sixfold_functions.volume.protocol import placement
@@ -74,16 +74,16 @@ async def restore(
     """
     if new != volume:
         return await _create_from_options(ctx, new, to, lsn, source, volume, shared=False)
-    url = backups.resolve_url(ctx, source)
-    restored = await _restore_in_place(ctx, volume, to, lsn, url)
+    store = backups.open_store(ctx, source)
+    restored = await _restore_in_place(ctx, volume, to, lsn, store)
     run = "sixfold up" if volume == placement.DEFAULT_VOLUME else f"sixfold volume serve {volume}"
     message = f"volume {volume} is back as of {times.format_optional_time(restored.at_ms)}. Run it with: {run}"
-    return Result(restored, message + await _format_kms_note(url, volume))
+    return Result(restored, message + await _format_kms_note(store, volume))
 
 
-async def _format_kms_note(url: str, volume: str) -> str:
+async def _format_kms_note(store: VolumeStore, volume: str) -> str:
     """Returns a line about the KMS keys that the backup of `volume` needs; empty if it is not encrypted."""
-    stored = await asyncio.to_thread(keys.read, archive.Archive(object_store.open_store(url), volume))
+    stored = await asyncio.to_thread(keys.read, archive.Archive(store, volume))
     kms_keys = ", ".join(sorted({key.kms_key for key in stored if key.wrapped_key}))
     if not kms_keys:
         return ""
@@ -94,13 +94,13 @@ async def _format_kms_note(url: str, volume: str) -> str:
 
 
 async def _restore_in_place(
-    ctx: typer.Context, volume: str, to: str | None, lsn: int | None, url: str
+    ctx: typer.Context, volume: str, to: str | None, lsn: int | None, store: VolumeStore
 ) -> system.RestoredVolume:
     topics.check_name(volume)
     if lsn is not None:
         raise errors.UsageError("a volume comes back under its own name only to a time; use --to, or another name")
     at_ms = times.parse_time(to) if to is not None else None
-    backup = archive.Archive(object_store.open_store(url), volume)
+    backup = archive.Archive(store, volume)
     async with base.process(ctx) as process:
         with Wait(f"restoring volume {volume}") as wait:
             return await system.restore_volume(
@@ -161,7 +161,7 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> list[str]:
 
 
 async def _check_backup(ctx: typer.Context, volume: str) -> None:
-    backup = archive.Archive(object_store.open_store(backups.resolve_url(ctx, None)), volume)
+    backup = archive.Archive(backups.open_store(ctx, None), volume)
     await asyncio.to_thread(backup.refresh)
     if not backup.chain.last_lsn:
         raise errors.UsageError(f"{backup.url} has no records of volume {volume}; to lose them all, add --force")
@@ -197,13 +197,13 @@ async def _create_from_options(
         raise errors.UsageError("use either --to or --to-lsn")
     if new == volume:
         raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
-    url = backups.resolve_url(ctx, source)
+    store = backups.open_store(ctx, source)
     try:
-        created = await _create(ctx, new, at_ms, lsn, url, volume, shared=shared)
+        created = await _create(ctx, new, at_ms, lsn, store.url, volume, shared=shared)
     except object_format.ObjectDamagedError as error:
-        options = f"--volume {volume} --from {url}"
+        options = f"--volume {volume} --from {store.url}"
         raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {options}") from error
-    return Result(created, _format_created(created) + await _format_kms_note(url, volume))
+    return Result(created, _format_created(created) + await _format_kms_note(store, volume))
 
 
 def _format_created(created: CreatedVolume) -> str:

@@ -8,9 +8,10 @@ from collections.abc import Callable
 
 from sixfold import errors, zones
 from sixfold.process import Process
-from sixfold_functions.shared import object_store, zone_client
+from sixfold_functions.shared import zone_client
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, system, uploader
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.protocol import placement
 
 
@@ -58,7 +59,7 @@ async def _back_up(
     has_moved: Callable[[], bool],
     former: set[str],
 ) -> None:
-    backup = archive.Archive(object_store.open_store(url), volume)
+    backup = archive.Archive(VolumeStore(url, process.data_dir), volume)
     service = uploader.create_service(process, backup, backup_settings)
     await service.run(process.stopping, process.ready, has_moved, former)
 

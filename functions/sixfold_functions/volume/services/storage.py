@@ -19,10 +19,10 @@ from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
-from sixfold_functions.shared import object_store
 from sixfold_functions.volume import discovery, locations, topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
+from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
 from sixfold_functions.volume.node_client import NodeClient, poll
 from sixfold_functions.volume.protocol import placement
@@ -102,7 +102,7 @@ async def run_storage(process: Process) -> None:
             pace=pace,
         )
         if shared_origin := node.shared.origin:  # a clone reads its first records from its source's backup
-            node.shared.reader = AncestorBackup(_open_origin_archive(shared_origin), shared_origin)
+            node.shared.reader = AncestorBackup(_open_origin_archive(process, shared_origin), shared_origin)
         async with locations.announce(process, volume, name):
             await service.run(process.stopping, process.ready)
         process.finished = node.acceptor.is_removed
@@ -154,7 +154,7 @@ async def _restore_first_records(
         store=origin.url,
         last_lsn=origin.last_lsn,
     )
-    source = _open_origin_archive(origin)
+    source = _open_origin_archive(process, origin)
 
     def build_log() -> None:
         source.refresh()
@@ -182,6 +182,6 @@ def _is_empty(directory: Path, volume: str, name: str, registry: TypeRegistry, n
         node.close()
 
 
-def _open_origin_archive(origin: VolumeRestored) -> archive.Archive:
+def _open_origin_archive(process: Process, origin: VolumeRestored) -> archive.Archive:
     """Opens the backup from which the volume was restored or cloned."""
-    return archive.Archive(object_store.open_store(origin.url), origin.source, origin.timeline)
+    return archive.Archive(VolumeStore(origin.url, process.data_dir), origin.source, origin.timeline)

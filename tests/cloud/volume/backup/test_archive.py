@@ -66,6 +66,7 @@ def test_objects_are_listed_by_directory_in_order(store: object_store.Store) -> 
     assert store.names("b") == [ObjectInfo("b/1", 4), ObjectInfo("b/2", 4)]
     assert [item.name for item in store.names()] == ["a/1", "b/1", "b/2", "bb/1"]
     assert store.names("c") == []
+    assert store.names("b", after="b/1") == [ObjectInfo("b/2", 4)]
 
 
 def test_directory_store_skips_temporary_files_and_reports_failures(tmp_path: Path) -> None:
