@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import posixpath
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -125,7 +126,8 @@ def parse(
 
 def _parse_filters(value: Value | None, default_branch: str) -> GitConfiguration:
     on = value.fields(("branches", "tags", "paths", "pull_requests")) if value else {}
-    paths = _parse_patterns(on.get("paths"))
+    if paths := _parse_patterns(on.get("paths")):
+        paths = Patterns(includes=_cover_directories(paths.includes), excludes=_cover_directories(paths.excludes))
     push = []
     pull_requests = []
     if "branches" in on or not (on.keys() - {"paths"}):
@@ -154,6 +156,18 @@ def _parse_patterns(value: Value | None) -> Patterns | None:
         includes=[text for text in texts if not text.startswith("!")],
         excludes=[text[1:] for text in texts if text.startswith("!")],
     )
+
+
+def _cover_directories(patterns: Sequence[str]) -> list[str]:
+    """Returns patterns for git's paths, which are only those of files, and start with neither `/` nor `./`."""
+    covering = []
+    for pattern in patterns:
+        path = posixpath.normpath(pattern.lstrip("/"))
+        if not pattern.endswith("/"):
+            covering.append(path)
+        if pattern.endswith("/") or "*" not in posixpath.basename(path):
+            covering.append(f"{path}/**".removeprefix("./"))
+    return covering
 
 
 class _StageReader:
@@ -487,8 +501,14 @@ def _expand_matrix(matrix: Value | None) -> list[dict[str, str]]:
 def _parse_artifact(name: str, value: Value) -> Files:
     fields = {} if value.is_empty else value.fields(("base_directory", "files"))
     base = _parse_path(fields["base_directory"]) if "base_directory" in fields else "."
-    files = [_parse_path(item) for item in _parse_list(fields.get("files"), "files")]
-    return Files(name=name, base_directory=base, files=files or ["**/*"])
+    files = []
+    exclusions = {}
+    for item in _parse_list(fields.get("files"), "files"):
+        if item.text().startswith("!"):
+            exclusions[_parse_path(item, prefix="!")] = item.location
+        else:
+            files.append(_parse_path(item))
+    return Files(name=name, base_directory=base, files=files or ["**/*"], exclusions=exclusions)
 
 
 def _parse_buildspec_source(value: Value) -> str:
@@ -537,9 +557,9 @@ def _parse_text(value: Value, chars_max: int = TEXT_CHARS_MAX) -> str:
     return text
 
 
-def _parse_path(value: Value) -> str:
-    """Returns a normalized path or pattern. Rejects paths that lead out of the working copy."""
-    text = value.text()
+def _parse_path(value: Value, prefix: str = "") -> str:
+    """Returns a normalized path or pattern, without `prefix`. Rejects paths that lead out of the working copy."""
+    text = value.text().removeprefix(prefix)
     parts = text.split("/")
     if text.startswith("/") or ".." in parts or "\\" in text or "\0" in text:
         raise value.error(f"expected a path inside the working copy, with /, without '..', found {text[:200]!r}")

@@ -86,6 +86,8 @@ class Files(_Declared, frozen=True, kw_only=True):
     files: list[str] = []
     """For a build's output: glob patterns below `base_directory`."""
     base_directory: str = "."
+    exclusions: dict[str, str] = {}
+    """For an output in `pipeline.yaml`: the patterns of what is left out, each with its file and line."""
     artifact_identifier: str | None = None
     """For an output in `pipeline.yaml`: the secondary artifact of the buildspec that it takes; empty for the primary one."""
 

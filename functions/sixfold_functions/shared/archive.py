@@ -99,7 +99,7 @@ def pack_named(
 ) -> int:
     """Packs files and links into the `.tar.gz` archive `target`, and returns their number. Raises PackError.
 
-    `files` are pairs of (name in the archive, path on disk). If a name is repeated, the last pair counts. Without
+    `files` are pairs of (name in the archive, path on disk). Two paths for one name are an error. Without
     files, `target` is not written. `check` is called before each read, and can stop the packing by raising an error.
 
     The directories in a name count towards `files_max`, and have the modes of the directories above the path on disk.
@@ -108,7 +108,8 @@ def pack_named(
     directories: dict[str, Path] = {}
     remaining_bytes = bytes_max
     for name, source in files:
-        sources[name] = source
+        if sources.setdefault(name, source) != source:
+            raise _conflict_error(name, sources[name], source)
         for depth, directory in enumerate(_iter_parents(name)):
             if directory in directories:
                 break
@@ -117,6 +118,8 @@ def pack_named(
         # Check before writing: a sparse file of a terabyte takes no space until it is packed.
         if len(sources) + len(directories) > files_max or remaining_bytes < 0:
             raise _too_large_error(bytes_max, files_max)
+    if name := min(sources.keys() & directories.keys(), default=""):
+        raise _conflict_error(name, sources[name], directories[name])
     if not sources:
         return 0
     remaining_bytes = bytes_max
@@ -153,6 +156,10 @@ def _write_member(archive: tarfile.TarFile, member: tarfile.TarInfo, content: IO
 def _drop_headers(archive: tarfile.TarFile) -> None:
     """Frees the headers that tarfile keeps, about 1 KB each. Its option `stream` does that only for reading."""
     vars(archive)["members"].clear()
+
+
+def _conflict_error(name: str, first: Path, second: Path) -> PackError:
+    return PackError(f"{first} and {second} would both become {name}, and one would be lost")
 
 
 def _too_large_error(bytes_max: int, files_max: int) -> PackError:

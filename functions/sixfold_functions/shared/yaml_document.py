@@ -21,6 +21,7 @@ DEPTH_MAX = 16
 WARNINGS_MAX = 30
 """Maximum number of warnings about one document. One more says that the rest is left out."""
 _WARNING_CHARS_MAX = 500
+_QUOTE_ADVICE = "put a text that contains `: ` in quotes"
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 """libyaml, which Ruby uses too. PyYAML's own parser rejects more, for example a tab at the end of a line."""
 
@@ -47,6 +48,11 @@ class Value:
     """Whether `tolerate` raises an error."""
     warnings: list[str] = field(default_factory=list, compare=False)
     """The warnings about the whole document, each with file and line. All its values share this list."""
+
+    @property
+    def location(self) -> str:
+        """The file and the line, for a message that can be written only later."""
+        return f"{self.file}:{self.line}"
 
     def error(self, message: str, line: int | None = None) -> DocumentError:
         """Creates a DocumentError about this value."""
@@ -76,7 +82,10 @@ class Value:
     def text(self) -> str:
         """Returns the value as the text that was written. Raises DocumentError if it is empty, a list or a mapping."""
         if not isinstance(self.node, yaml.ScalarNode) or self.is_empty or not self.node.value.strip():
-            raise self.error(f"expected a text, found {self._describe_kind()}")
+            advice = f"; {_QUOTE_ADVICE}" if isinstance(self.node, yaml.MappingNode) else ""
+            if self.node is not None and self.node.tag.startswith("!"):
+                advice = "; put a text that starts with `!` in quotes"
+            raise self.error(f"expected a text, found {self._describe_kind()}{advice}")
         return str(self.node.value)
 
     def one_of(self, choices: Sequence[str]) -> str:
@@ -164,6 +173,8 @@ def read(text: bytes, file: str, *, strict: bool = True) -> Value:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         reason = ", ".join(part for part in (error.context, error.problem) if part)
+        if reason.startswith("mapping values are not allowed"):
+            reason += f"; check the indentation, and {_QUOTE_ADVICE}"
         raise DocumentError(file, mark.line + 1 if mark else 1, f"not valid YAML: {reason}") from None
     except ValueError, OverflowError:
         raise DocumentError(file, 1, "an escape such as \\ud83d is no character; write the character itself") from None

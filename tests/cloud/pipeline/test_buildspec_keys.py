@@ -154,6 +154,14 @@ async def test_the_artifact_of_a_generated_buildspec_is_neither_dropped_nor_over
     assert (deployed, message in output) == (files, True), output
 
 
+@pytest.mark.slow
+async def test_what_pipeline_yaml_excludes_is_not_deployed(world: World) -> None:
+    pipeline = build_pipeline("artifact: {base_directory: out, files: ['!a/', '!out/y.map', '!absent']}")
+    await world.run(pipeline.replace("buildspec.yml", "spec"), spec=BUILD)
+    deployed, output = await describe_outcome(world, "web")
+    assert (deployed, "pipeline.yaml:4: the exclusion 'absent' matches no file" in output) == ("link y", True), output
+
+
 @pytest.mark.parametrize(
     ("pipeline", "text", "expected"),
     [

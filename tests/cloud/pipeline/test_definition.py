@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sixfold_functions.pipeline import definition
+from sixfold_functions.pipeline import definition, triggers
 from sixfold_functions.pipeline.model import Declaration, Files
 
 GOOD = """\
@@ -47,12 +47,23 @@ def test_a_file_becomes_a_declaration_that_starts_with_its_commit() -> None:
     assert (build.input_artifacts, deploy.input_artifacts) == ([Files(name="source")], [Files(name="build")])
 
 
+@pytest.mark.parametrize("pattern", ["src", "src/", "./src", "/src", "**/src", "s*/", "src/**"])
+def test_a_directory_in_paths_covers_its_files(pattern: str) -> None:
+    for prefix, expected in (("", [True, False]), ("!", [False, True])):
+        [trigger] = parse(GOOD.replace("on: {", f"on: {{paths: ['{prefix}{pattern}'], ")).triggers
+        patterns = trigger.git_configuration.push[0].file_paths
+        assert [triggers.matches(patterns, path) for path in ("src/a/b.py", "src.txt")] == expected
+
+
 @pytest.mark.parametrize(
     ("old", "new", "line", "message"),
     [
         ("version: 1", "version: 2", 1, "whole number from 1 to 1, found '2'"),
         ("name: web\n", "name: web\nname: again\n", 3, "duplicate key 'name' (first on line 2)"),
         ("- make\n", '- "\\ud83d"\n', 10, "invalid Unicode character escape"),
+        ("- make\n", "- echo Status: done\n", 10, "put a text that contains `: ` in quotes"),
+        ("- make\n", "- echo Status: done: yes\n", 10, "put a text that contains `: ` in quotes"),
+        ("- make\n", "- !conf\n", 10, "put a text that starts with `!` in quotes"),
         ("stages:", "stagse:", 4, "unknown key 'stagse'; expected version, name, mode, on, variables, role, stages"),
         ("  - name: build\n", "  - name: source\n", 5, "is reserved"),
         ("  - name: deploy\n", "  - name: build\n", 16, "two stages have the name 'build'"),

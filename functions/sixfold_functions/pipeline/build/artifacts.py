@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import posixpath
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -33,6 +35,14 @@ class ArtifactError(errors.SixfoldError):
     """An artifact cannot be packed or read. The message says why."""
 
 
+class Exclusion(NamedTuple):
+    """A pattern of files, and of directories with all their contents, that are left out."""
+
+    pattern: str
+    location: str
+    """The file and the line in which it is written."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Selection:
     """Glob patterns that select files of a build. `*` and `?` do not match `/`; `**` matches any number of directories."""
@@ -40,7 +50,7 @@ class Selection:
     files: tuple[str, ...]
     base_directory: str = "."
     """May be a pattern."""
-    exclude_paths: tuple[str, ...] = ()
+    exclusions: tuple[Exclusion, ...] = ()
     discard_paths: bool = False
     root: str = "/sixfold-build"
     """The parent of the working copy as the build sees it. Absolute paths must be below it."""
@@ -57,8 +67,8 @@ def select_files(
     """Yields (name in the artifact, path) for each file or link that `selection` matches.
 
     `work` is the build's working copy. Nothing outside its parent directory is selected. A name is relative to the base
-    directory, or else to `work`, or else to its parent. At the end, `on_unmatched` gets each pattern of `files` that
-    has matched nothing. Raises ArtifactError or PackError.
+    directory, or else to `work`, or else to its parent. At the end, `on_unmatched` gets a warning for each pattern
+    that has matched nothing. Raises ArtifactError or PackError.
     """
     root = work.parent
     tops = _match_directories(root, _resolve(selection.base_directory, work.name, selection.root), check)
@@ -67,14 +77,17 @@ def select_files(
             f"the build has no directory {selection.base_directory!r} at its end; the base directory must be in the "
             "working copy, an input, `~/` or `/tmp`"
         )
-    matched: set[str] = set()
+    matched: set[str | Exclusion] = set()
     for top in tops:
-        for path in _match_files(root, top, selection, matched, check):
+        for path in _match_files(work, top, selection, matched, check):
             parent = next(parent for parent in (top, work, root) if path.is_relative_to(parent))
             yield path.name if selection.discard_paths else str(path.relative_to(parent)), path
+    for exclusion in selection.exclusions:
+        if exclusion not in matched and ".git" not in exclusion.pattern.split("/"):  # `.git` is never packed
+            on_unmatched(f"{exclusion.location}: the exclusion {exclusion.pattern!r} matches no file")
     for pattern in selection.files:
         if pattern not in matched:
-            on_unmatched(pattern)
+            on_unmatched(f"no file matches {pattern!r}")
 
 
 def _resolve(pattern: str, directory: str, root: str) -> str:
@@ -82,16 +95,33 @@ def _resolve(pattern: str, directory: str, root: str) -> str:
     return posixpath.relpath(posixpath.join(root, directory, pattern), root)
 
 
-def _match_files(root: Path, top: Path, selection: Selection, matched: set[str], check: Check) -> Iterator[Path]:
+def _resolve_exclusion(pattern: str, work: Path, top: Path, root: str) -> str:
+    """Like `_resolve` in the base directory `top`. Also accepts a path from the working copy, unless it is ambiguous."""
+    base = "/".join(top.relative_to(work.parent).parts)
+    from_work = _resolve(pattern, work.name, root)
+    if from_work.startswith(f"{base}/") and not os.path.lexists(top / posixpath.normpath(pattern).partition("/")[0]):
+        return from_work
+    return _resolve(pattern, base, root)
+
+
+def _match_files(
+    work: Path, top: Path, selection: Selection, matched: set[str | Exclusion], check: Check
+) -> Iterator[Path]:
     """Yields what `selection` selects with the base directory `top`. Adds the patterns that match to `matched`."""
+    root = work.parent
     base = "/".join(top.relative_to(root).parts)
     included = {pattern: _resolve(pattern, base, selection.root) for pattern in selection.files}
-    excluded = [_resolve(pattern, base, selection.root) for pattern in selection.exclude_paths]
+    # With a slash and `**` behind it, a pattern matches a path and all that is below it.
+    excluded = {
+        exclusion: _resolve_exclusion(exclusion.pattern, work, top, selection.root) + "/**"
+        for exclusion in selection.exclusions
+    }
 
     def is_selected(path: str) -> bool:
         patterns = [pattern for pattern, resolved in included.items() if matches_path(path, resolved)]
-        matched.update(patterns)
-        return bool(patterns) and not any(matches_path(path, pattern) for pattern in excluded)
+        exclusions = [exclusion for exclusion, resolved in excluded.items() if matches_path(f"{path}/", resolved)]
+        matched.update(patterns, exclusions)
+        return bool(patterns) and not exclusions
 
     reachable = [resolved for resolved in included.values() if not resolved.startswith("../")]
     if base and all(f"{resolved}/".startswith(f"{base}/") for resolved in reachable):
@@ -142,11 +172,12 @@ def pack(
         files = select_files(work, selection, check, on_unmatched)
         count = archive.pack_named(files, target, bytes_max=BYTES_MAX, files_max=FILES_MAX, check=check)
     except (archive.PackError, OSError, RecursionError) as error:
-        raise ArtifactError(f"{error}; select the files to pack with `files`") from error
+        reason = str(error).replace(f"{work}/", "").replace(f"{work.parent}/", "../")
+        raise ArtifactError(f"{reason}; select the files to pack with `files`") from error
     if not count:
         raise ArtifactError(
-            f"no file in {selection.base_directory!r} matches {', '.join(selection.files)}; check `files` and the "
-            "build's output"
+            f"no file in {selection.base_directory!r} matches {', '.join(selection.files)}; check `files`, "
+            "the exclusions and the build's output"
         )
     return count
 

@@ -40,7 +40,7 @@ from sixfold_functions.pipeline.build import (
     processes,
     reports,
 )
-from sixfold_functions.pipeline.build.artifacts import Selection
+from sixfold_functions.pipeline.build.artifacts import Exclusion, Selection
 from sixfold_functions.pipeline.build.buildspec import Buildspec, Phase
 from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
@@ -102,6 +102,8 @@ class Build:
         self._work = work
         self._directory = directories.run_directory(process.data_dir, work.run)
         self._tests: reports.Tests | None = None
+        self._warnings: list[str] = []
+        """Those about the result. The summary has the first."""
         self._activity = "preparing the build"
         self._commands = 0
         self._is_offline = False
@@ -169,9 +171,7 @@ class Build:
             raise
         except errors.SixfoldError as error:
             errors.raise_if_transient(error)
-            # The message can have the build's patterns and file names: of any length, and not always UTF-8.
-            reason = self._log.redact(str(error))[:_REASON_CHARS_MAX].encode(errors="replace").decode()
-            summary = "; ".join([reason, *([self._tests.summary] if self._tests else [])])
+            summary = "; ".join([self._sanitize(str(error)), *([self._tests.summary] if self._tests else [])])
             if self._may_need_network and _NETWORK_ERROR.search(self._log.tail()):
                 summary += f"; {_NO_NETWORK}"
             elif self._may_need_network:
@@ -184,9 +184,19 @@ class Build:
         timing = f"{self._commands} command{'s' * (self._commands != 1)} in {self._process.clock.monotonic() - started_s:.1f} s"
         summary = "; ".join([timing, *([self._tests.summary] if self._tests else [])])
         self._log.write_line(summary)
+        if self._warnings:
+            summary += f"; warning: {self._sanitize(self._warnings[0])}"
         return self._work.build_report(
             SUCCEEDED, summary=summary, variables=variables, artifacts=output_artifacts, starts=starts
         )
+
+    def _sanitize(self, message: str) -> str:
+        """A message can have the build's patterns and file names: of any length, and not always UTF-8."""
+        return self._log.redact(message)[:_REASON_CHARS_MAX].encode(errors="replace").decode()
+
+    def _warn(self, message: str) -> None:
+        self._warnings.append(message)
+        self._log.write_line(f"warning: {message}")
 
     async def _run(self) -> tuple[dict[str, str], dict[str, Artifact]]:
         """Runs the build within its time limit. Returns its output variables and artifacts."""
@@ -247,6 +257,8 @@ class Build:
         if user:
             await directories.run_in_thread(user.chown)
         shell.configure(spec.shell, environment | dict(spec.variables) | self._build_reserved_variables())
+        if spec.pipefail and not await shell.enable_pipefail():
+            self._warn("a failure before a `|` is not noticed, because /bin/sh has no pipefail; install bash")
         self._shell = shell
         limits = (self._watch(self._check_memory, _MEMORY_POLL_S), self._watch(self._check_disk, _DISK_POLL_S))
         failure, variables, spec = await race(self._run_phases(shell, spec), *limits)
@@ -258,9 +270,11 @@ class Build:
             tests = await _run_cancellable(functools.partial(self._read_reports, spec.reports))
             self._tests = None if isinstance(tests, str) else tests
             for problem in [tests] if isinstance(tests, str) else tests.problems:
-                self._log.write_line(f"reports: {problem}")
+                self._warn(f"reports: {problem}")
         if failure:
             raise BuildError(failure)
+        if options.reports and self._tests and self._tests.failed:  # CodeBuild ignores those of a buildspec's reports
+            raise BuildError("the commands have succeeded, but a report has a failed test")
         output_artifacts = {name: await self._pack(name, selection) for name, selection in spec.artifacts.items()}
         if cache:
             self._activity = "storing the cache"
@@ -452,7 +466,7 @@ class Build:
 
         `~/`, and `/tmp` in a sandbox or container, become paths in the build's directory.
         """
-        texts = (selection.base_directory, *selection.files, *selection.exclude_paths)
+        texts = (selection.base_directory, *selection.files, *(pattern for pattern, _ in selection.exclusions))
         names = {"".join(groups) for text in texts for groups in _EXPANDED.findall(text[:1000])}
         values = {name: await shell.read_variable(name) for name in sorted(names)}
         inside = self._isolation.inside
@@ -468,7 +482,7 @@ class Build:
             root=str(inside),
             base_directory=expand(selection.base_directory),
             files=tuple(map(expand, selection.files)),
-            exclude_paths=tuple(map(expand, selection.exclude_paths)),
+            exclusions=tuple(Exclusion(expand(pattern), location) for pattern, location in selection.exclusions),
         )
 
     # Limits.
@@ -545,8 +559,8 @@ class Build:
             count = await _run_cancellable(pack)
         except artifacts.ArtifactError as error:
             raise BuildError(f"artifact {name}: {error}") from error
-        for pattern in unmatched:
-            self._log.write_line(f"warning: artifact {name}: no file matches {pattern!r}")
+        for warning in unmatched:
+            self._warn(f"artifact {name}: {warning}")
         execution = self._work.execution
         objects = content_store.get_store(self._process.data_dir)
         digest = await objects.put(artifacts.build_owner(execution), target)
@@ -582,6 +596,11 @@ def _order_inputs(work: Work) -> dict[str, Artifact]:
         raise buildspec.ConfigurationError(
             f"PrimarySource: expected one of the inputs ({', '.join(work.inputs)}), found {primary[:100]!r}"
         )
+    for first, second in itertools.combinations(work.inputs, 2):
+        if _to_identifier(first) == _to_identifier(second):
+            raise buildspec.ConfigurationError(
+                f"the inputs {first} and {second} would both be CODEBUILD_SRC_DIR_{_to_identifier(first)}; rename one"
+            )
     return {primary: work.inputs[primary], **work.inputs} if primary else work.inputs
 
 

@@ -19,7 +19,7 @@ import msgspec
 import yaml
 
 from sixfold import errors
-from sixfold_functions.pipeline.build.artifacts import Selection
+from sixfold_functions.pipeline.build.artifacts import Exclusion, Selection
 from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, Files, is_inline_buildspec
 from sixfold_functions.shared import yaml_document
 from sixfold_functions.shared.yaml_document import Value
@@ -94,6 +94,8 @@ class Buildspec:
     """Whether all commands share one shell. False in buildspec version 0.1."""
     exits_on_error: bool = False
     """Whether a command of several lines ends at the first line that fails."""
+    pipefail: bool = False
+    """Whether a pipe fails if any of its programs fails."""
     variables: Mapping[str, str] = field(default_factory=dict)
     exported: tuple[str, ...] = ()
     artifacts: Mapping[str, Selection] = field(default_factory=dict)
@@ -205,8 +207,6 @@ def _parse_phase(name: str, value: Value) -> Phase:
 def _parse_commands(value: Value | None) -> tuple[str, ...]:
     commands = []
     for element in value.items() if value else ():
-        if isinstance(element.node, yaml.MappingNode):
-            raise element.error("expected a command, found keys and values; put a command that contains `: ` in quotes")
         if element.is_empty or not _parse_scalar(element).strip():
             element.tolerate("an empty command has no effect; remove it")
         else:
@@ -257,10 +257,11 @@ def _parse_cache(value: Value | None) -> tuple[str, ...]:
 
 
 def _parse_selection(fields: dict[str, Value]) -> Selection:
+    exclusions = _parse_list(fields.get("exclude-paths"), 1000)
     return Selection(
         files=tuple(element.text() for element in _parse_list(fields["files"], 1000)),
         base_directory=fields["base-directory"].text() if "base-directory" in fields else ".",
-        exclude_paths=tuple(element.text() for element in _parse_list(fields.get("exclude-paths"), 1000)),
+        exclusions=tuple(Exclusion(element.text(), element.location) for element in exclusions),
         discard_paths=_is_yes(fields.get("discard-paths")),
     )
 
@@ -431,7 +432,11 @@ def _find_identifier(spec: Buildspec, action: Action, output: Files) -> str:
 def _select_output(spec: Buildspec, action: Action, output: Files) -> Selection:
     check_output(spec, output)
     if output.files or action.provider != "CodeBuild":
-        return Selection(files=tuple(output.files) or ("**/*",), base_directory=output.base_directory)
+        return Selection(
+            files=tuple(output.files) or ("**/*",),
+            base_directory=output.base_directory,
+            exclusions=tuple(Exclusion(pattern, location) for pattern, location in output.exclusions.items()),
+        )
     identifier = _find_identifier(spec, action, output)
     if identifier not in spec.artifacts:
         key = f"artifacts.secondary-artifacts.{identifier}" if identifier else "artifacts.files"
@@ -467,7 +472,8 @@ def load_for_action(
     if action.provider == "CodeBuild":
         spec = load(action.configuration.get("BuildspecOverride") or FILE, read)
     else:
-        spec = Buildspec(phases=(Phase(name="", commands=tuple(action.commands)),), exits_on_error=True)
+        phase = Phase(name="", commands=tuple(action.commands))
+        spec = Buildspec(phases=(phase,), exits_on_error=True, pipefail=in_file)
     artifacts = {output.name: _select_output(spec, action, output) for output in action.output_artifacts}
     action_variables = parse_variables(action)
     spec_variables = {

@@ -81,8 +81,8 @@ class _Parser:
     def __init__(self, tests: Tests, redact: Callable[[str], str]) -> None:
         self._tests = tests
         self._redact = redact
-        self._has_root = self._in_failure = False
-        self._name = self._outcome = self._message = self._details = ""
+        self._has_root = self._in_case = self._in_failure = False
+        self._suite = self._name = self._outcome = self._message = self._details = ""
 
     def parse(self, content: bytes) -> None:
         parser = expat.ParserCreate()
@@ -101,9 +101,15 @@ class _Parser:
             raise ValueError(f"expected <testsuites> or <testsuite>, found <{tag[:40]}>")
         self._has_root = True
         if tag == "testcase":
+            self._in_case = True
             self._name = ".".join(filter(None, (attributes.get("classname"), attributes.get("name"))))
             self._outcome = self._message = self._details = ""
+        elif tag == "testsuite":
+            self._suite = attributes.get("name", "")
         elif tag in ("failure", "error"):
+            if not self._in_case:  # the suite itself has failed, for example in its setup
+                self._name = self._suite
+                self._message = self._details = ""
             self._outcome = "failed"
             self._in_failure = True
             self._message = self._message or attributes.get("message", "")
@@ -116,8 +122,9 @@ class _Parser:
 
     def _on_end(self, tag: str) -> None:
         self._in_failure = False
-        if tag != "testcase":
+        if tag != "testcase" and (self._in_case or tag not in ("failure", "error")):
             return
+        self._in_case = False
         tests = self._tests
         tests.passed += not self._outcome
         tests.skipped += self._outcome == "skipped"

@@ -35,6 +35,9 @@ _LOOP = "exec 2>/dev/null; _newline='\n'; while IFS= read -r _line <&8; do eval 
 # Artifacts keep their modes, so these must not depend on the umask with which the system was started.
 _OUTER = f"umask 022; exec 8<&0 9>&1 </dev/null; trap : TERM; {_LOOP}"
 _ENDED = b"ended "
+# The `/bin/sh` of Debian 12 and Ubuntu 24.04 lacks pipefail. With these options, bash treats `echo`, aliases and
+# `$(…)` as that shell does.
+_PIPEFAIL_SHELLS = (isolations.SHELL, "bash -O xpg_echo -O expand_aliases -O inherit_errexit")
 
 
 class ShellError(errors.SixfoldError):
@@ -54,6 +57,7 @@ class Shell:
         self._init_handle = -1
         self._program = isolations.SHELL
         self._setup = ""
+        self._options = ""
         self._has_inner = False
         self.init: int | None = None
         """The first process in the sandbox or container."""
@@ -112,6 +116,18 @@ class Shell:
         self._program = program
         self._setup = f"{exports}cd {_quote(str(self._isolation.inside / 'work'))}"
 
+    async def enable_pipefail(self) -> bool:
+        """Makes a pipe fail if any of its programs fails. Returns False if no shell can do that. Raises ShellError.
+
+        Call it after `configure`, because it replaces the shell program.
+        """
+        for program in _PIPEFAIL_SHELLS:
+            if await self._request(f"{program} -c 'set -o pipefail'; {self._format_reply_command('$?')}") == b"0":
+                self._program = program
+                self._options = "set -o pipefail; "
+                return True
+        return False
+
     async def run(
         self, command: str, *, subshell: bool = False, exits_on_error: bool = False, before: str = ":"
     ) -> int:
@@ -124,11 +140,8 @@ class Shell:
             self._send(f"{self._program} -c {_quote(_LOOP)}; {self._format_reply_command(f'{_ENDED.decode()}$?')}")
             self._has_inner = True
             restore = f'if [ -e {state} ]; then . {state}; cd "$_directory"; fi'
-            if (
-                await self._request(
-                    f"{self._setup}; {restore}; {'set -e; ' * exits_on_error}{self._format_reply_command('')}"
-                )
-            ) != b"":
+            options = self._options + "set -e; " * exits_on_error
+            if await self._request(f"{self._setup}; {restore}; {options}{self._format_reply_command('')}") != b"":
                 raise ShellError(f"the shell {self._program} did not start; use an image that has it")
         # In a loop of its own, `break` and `continue` cannot reach the loop that reads the lines.
         eval_command = f"for _once in 1; do eval {_quote(command)} 2>&1 8<&- 9>&-; done"

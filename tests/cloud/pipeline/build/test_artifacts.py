@@ -5,6 +5,7 @@ from __future__ import annotations
 import tarfile
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -46,6 +47,53 @@ def pack(root: Path, target: Path, base: str = ".", *patterns: str) -> list[str]
 def test_patterns_choose_files(tmp_path: Path, base: str, patterns: tuple[str, ...], names: list[str]) -> None:
     create_files(tmp_path / "root", "a.txt", "d/b.py", "d/e/c.txt", ".git/config")
     assert pack(tmp_path / "root", tmp_path / "out", base, *patterns) == names
+
+
+@pytest.mark.parametrize(
+    ("base", "pattern", "is_excluded"),
+    [
+        *((".", pattern, True) for pattern in ("a/conf", "a/conf/", "./a//conf", "**/conf", "a/c*", "a/conf/*")),
+        *(("a", pattern, True) for pattern in ("conf", "a/conf/", "/sixfold-build/root/a/conf", "a/conf/test/.env")),
+        *((".", pattern, False) for pattern in ("conf", "a/con", "*.env", "/a/conf")),
+        ("a", "a", False),
+    ],
+)
+def test_an_exclusion_covers_a_directory_or_is_reported(
+    tmp_path: Path, base: str, pattern: str, is_excluded: bool
+) -> None:
+    create_files(tmp_path / "root", "a/kept", "a/conf/test/.env")
+    exclusions = (artifacts.Exclusion(pattern, "spec:7"), artifacts.Exclusion(".git/**", "spec:8"))
+    selection = artifacts.Selection(files=("**/*",), base_directory=base, exclusions=exclusions)
+    warnings: list[str] = []
+    names = [
+        path.name for _, path in artifacts.select_files(tmp_path / "root", selection, lambda: None, warnings.append)
+    ]
+    if is_excluded:
+        assert (names, warnings) == (["kept"], [])
+    else:
+        assert (names, warnings) == ([".env", "kept"], [f"spec:7: the exclusion {pattern!r} matches no file"])
+
+
+def test_an_exclusion_starts_at_the_base_directory_if_it_can(tmp_path: Path) -> None:
+    create_files(tmp_path / "root", "shop/local.py", "shop/shop/local.py")
+    exclusions = (artifacts.Exclusion("shop/local.py", ""),)
+    selection = artifacts.Selection(files=("**/*",), base_directory="shop", exclusions=exclusions)
+    assert [name for name, _ in artifacts.select_files(tmp_path / "root", selection, lambda: None)] == ["local.py"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"files": ("**/*.env",), "discard_paths": True}, "one/a.env and two/a.env would both become a.env"),
+        ({"files": ("*.env",), "base_directory": "*"}, "one/a.env and two/a.env would both become a.env"),
+        ({"files": ("b", "b/*"), "base_directory": "*"}, "one/b and two/b would both become b"),
+        ({"files": ("c", "../c"), "base_directory": "one"}, "c and one/c would both become c"),
+    ],
+)
+def test_two_sources_for_one_name_are_rejected(tmp_path: Path, settings: dict[str, Any], message: str) -> None:
+    create_files(tmp_path / "root", "one/a.env", "two/a.env", "one/b", "two/b/inner", "c", "one/c")
+    with pytest.raises(artifacts.ArtifactError, match=f"^{message}"):
+        artifacts.pack(tmp_path / "root", artifacts.Selection(**settings), tmp_path / "out")
 
 
 def test_an_absolute_base_directory_is_not_taken_for_one_in_the_working_copy(tmp_path: Path) -> None:

@@ -45,6 +45,9 @@ async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> 
             "reason",
             "command 1 of 2 (echo reason >&2; exit 3) failed with exit code 3",
         ),
+        (("(exit 3) | tee log",), "", "command 1 of 1 ((exit 3) | tee log) failed with exit code 3"),
+        (("exit 0", "false | cat"), "", "command 2 of 2 (false | cat) failed with exit code 1"),
+        (("A=$(false; echo a)",), "", "command 1 of 1 (A=$(false; echo a)) failed with exit code 1"),
         (("false\necho never",), "echo never", "command 1 of 1 (false …) failed with exit code 1"),
         (("true", "kill -SEGV $$"), "", "command 2 of 2 (kill -SEGV $$) failed with exit code 139 (killed by SIGSEGV)"),
     ]
@@ -110,6 +113,8 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
         configuration={"PrimarySource": "app"},
     )
     assert [name for name in stdout.split() if ":" not in name] == ["a", "README.md", machine.commit]
+    report, _ = await machine.build("true", inputs={"source": source, "a-b": app, "a.b": zipped})
+    assert report.summary.startswith("the inputs a-b and a.b would both be CODEBUILD_SRC_DIR_a_b")
     report, _ = await machine.build("true", outputs=("app",))
     assert report.summary.startswith("artifact app: the build has no directory 'dist'")
 
@@ -141,8 +146,20 @@ async def test_junit_reports_are_shown_also_if_the_build_fails(machine: Machine)
         "it is a link",
     ]
     report, _ = await machine.build("true", reports=["none.xml"])
-    assert "== reports: no file matches none.xml\n" in await machine.log(report.run)
+    assert report.summary.endswith("; warning: reports: no file matches none.xml")
     assert (report.status, logs.read_tests(machine.harness.process, report.run)) == ("Succeeded", None)
+
+
+@pytest.mark.slow
+async def test_a_failure_in_a_report_fails_its_action_but_no_buildspec(machine: Machine) -> None:
+    suite = '<testsuite name="db"><testcase name="a"/><error message="no server"/></testsuite>'
+    await machine.push({"case.xml": JUNIT, "suite.xml": suite})
+    for name, failure in (("case.xml", "1 passed, 1 failed (a.bad)"), ("suite.xml", "1 passed, 1 failed (db)")):
+        report, _ = await machine.build("true", reports=[name])
+        assert (report.status, f"a report has a failed test; tests: {failure}" in report.summary) == ("Failed", True)
+    text = "version: 0.2\nphases: {build: {commands: [false | cat]}}\nreports: {unit: {files: case.xml}}"
+    report, _ = await machine.build(configuration={"BuildspecOverride": text})
+    assert (report.status, "1 failed" in report.summary) == ("Succeeded", True)
 
 
 @pytest.mark.slow

@@ -115,7 +115,10 @@ async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None
         (BUILD + "env: {shell: powershell.exe}", "needs Windows"),
         (BUILD + "env: {git-credential-helper: yes}", "AWS CodeConnections"),
         (BUILD + "    on-failure: RETRY-.*timeout", "5: phases.build.on-failure: expected ABORT"),
-        (BUILD + "    finally:\n      - echo a: b", "6: phases.build.finally[0]: expected a command, found keys"),
+        (
+            BUILD + "    finally:\n      - echo a: b",
+            "6: phases.build.finally[0]: expected a text, found keys and values; put",
+        ),
         (BUILD + "env:\n  parameter-store: {A: b}", "6: env.parameter-store: needs AWS Systems Manager Parameter"),
         (BUILD + "env: {variables: {a;b: 1}}", "5: env.variables.a;b: expected a variable's name"),
     ],
@@ -168,9 +171,11 @@ cache: {paths: [/go/pkg/**/*]}
 artifacts:
   base-directory: out
   files: [a, $CODEBUILD_SRC_DIR/out/b, ../c, ~/d, $TMPDIR/e, absent, /etc/passwd]
+  exclude-paths: [conf]
 """
     report, _ = await machine.build(configuration={"BuildspecOverride": text}, outputs=("app",))
     assert sorted(await machine.list_members(report.artifacts["app"])) == ["a", "b", "c", "home/d", "tmp/e"]
     log = await machine.log(report.run)
+    assert report.summary.endswith("warning: artifact app: BuildspecOverride:7: the exclusion 'conf' matches no file")
     assert "warning: BuildspecOverride:3: cache.paths[0]: cannot cache" in log
     assert re.findall("warning: artifact app: no file matches '(.*)'", log) == ["absent", "/etc/passwd"]
