@@ -533,3 +533,16 @@ def test_a_file_in_two_manifests_of_an_older_agent_belongs_to_the_later_group(
     directory.cleanup_manifest("green").write_bytes(manifest)
     installer.undo(directory, group)
     assert ("srv/web/a" in tree(directory)) == stays
+
+
+def test_permissions_reach_a_directory_that_has_stayed_for_the_files_of_its_service(
+    directory: StateDirectory, tmp_path: Path
+) -> None:
+    (directory.root / "srv").mkdir(0o755)
+    archive = revision(tmp_path / "r", "conf/a")
+    installer.install(directory, GROUP, spec(ALL), archive)
+    (directory.root / "srv/web/conf/written-by-the-service").touch()
+    installer.install(directory, GROUP, spec(ALL), archive)
+    installer.install(directory, GROUP, spec(ALL, "permissions: [{object: /, type: [directory], mode: 700}]"), archive)
+    modes = [(directory.root / name).stat().st_mode & 0o777 for name in ("srv", "srv/web", "srv/web/conf")]
+    assert modes == [0o755, 0o700, 0o700]

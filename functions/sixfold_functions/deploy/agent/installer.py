@@ -93,13 +93,15 @@ class Plan(msgspec.Struct, frozen=True):
     """The directories that the revision needs, also those that exist."""
 
 
-def build_plan(spec: AppSpec, archive: Path, root: Path, removed: Set[Path] = frozenset()) -> Plan:
+def build_plan(
+    spec: AppSpec, archive: Path, root: Path, removed: Set[Path] = frozenset(), owned: Set[Path] = frozenset()
+) -> Plan:
     """Plans how to put the unpacked `archive` on the instance whose `/` is `root`.
 
-    The real paths in `removed` count as absent. Raises InstallError, DocumentError or OutsideRootError if the
-    installation is impossible.
+    The real paths in `removed` count as absent. The directories in `owned` get permissions even if they exist. Raises
+    InstallError, DocumentError or OutsideRootError if the installation is impossible.
     """
-    builder = _PlanBuilder(spec, root.resolve(), removed)
+    builder = _PlanBuilder(spec, root.resolve(), removed, owned)
     for mapping in spec.files:
         if not os.path.lexists(archive / mapping.source):
             raise InstallError(f"{spec.file}:{mapping.line}: a script has removed the source {mapping.source!r}")
@@ -134,10 +136,11 @@ def _is_directory(path: Path) -> bool:
 
 
 class _PlanBuilder:
-    def __init__(self, spec: AppSpec, root: Path, removed: Set[Path]) -> None:
+    def __init__(self, spec: AppSpec, root: Path, removed: Set[Path], owned: Set[Path]) -> None:
         self._spec = spec
         self._root = root
         self._removed = removed
+        self._owned = owned
         self._new_directories: set[Path] = set()
         self._permissions: list[Instruction] = []
         self._directories = {"/": root}
@@ -186,6 +189,8 @@ class _PlanBuilder:
         if not exists and real_path not in self._sources:
             self._create(path, Mkdir(str(real_path), mode))
             self._new_directories.add(real_path)
+        elif real_path in self._owned and real_path not in self._sources and _is_directory(real_path):
+            self._created[path] = Mkdir(str(real_path), mode)  # it has stayed because a service has written to it
         self._sources[real_path] = None
         self._directories[path] = self._follow(real_path, path) if exists and real_path.is_symlink() else real_path
         return self._directories[path]
@@ -276,15 +281,18 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
     """
     for permission in spec.permissions:
         _check_permission(permission, f"{spec.file}:{permission.line}")
-    removed = _predict_removals(_list_owned(directory, group_id))
-    plan = build_plan(spec, archive, directory.root, removed)
+    owned = _list_owned(directory, group_id)
+    removed = _predict_removals(owned)
+    plan = build_plan(spec, archive, directory.root, removed, set(owned))
     _check_file_systems(plan, removed)
     undo(directory, group_id)
     if removed:  # a process may have written to a directory meanwhile, so that it was not removed
-        plan = build_plan(spec, archive, directory.root)
+        plan = build_plan(spec, archive, directory.root, owned=set(owned))
     private_files.replace(directory.plan(group_id), msgspec.json.encode(plan))
     creations = [instruction for instruction in plan.instructions if isinstance(instruction, Mkdir | Copy)]
-    new_paths = [creation.path for creation in creations if not os.path.lexists(creation.path)]
+    new_paths = [
+        creation.path for creation in creations if isinstance(creation, Mkdir) or not os.path.lexists(creation.path)
+    ]
     others = _read_other_manifests(directory, group_id)
     listed = {str(path) for paths in others.values() for path in paths}
     shared = [path for path in plan.directories if path in listed and os.path.lexists(path)]
