@@ -77,6 +77,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     """Only for a handler of Lambda: the time limit of a call."""
     runtime: str = ""
     """Only for a handler of Lambda, for example `python3.15`."""
+    requested_runtime: str = ""
+    """The name that the API got for `runtime`, and returns. It can be that of an older Python."""
     region: str = ""
     """Only for a handler of Lambda: the region in which the function was created, and in which it runs."""
     description: str = ""

@@ -59,7 +59,8 @@ def test_opentofu_applies_updates_and_destroys_a_function(terraform: Path, syste
     shutil.copytree(Path(__file__).parent / "terraform" / "lambda", directory)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     environment |= aws_cli.operator_environment(get_url(system), system.data_dir)
-    environment |= {"TF_VAR_runtime": RUNTIME, "TF_VAR_architecture": ARCHITECTURE, "TF_VAR_servers": "embedded:0"}
+    environment["TF_VAR_runtime"] = "python3.14"  # the newest that this provider accepts, also for a system on 3.15
+    environment |= {"TF_VAR_architecture": ARCHITECTURE, "TF_VAR_servers": "embedded:0"}
 
     def tofu(command: str, *options: str) -> None:
         args = [str(terraform / "bin" / "tofu"), command, "-no-color", *options]

@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import dataclasses
 import hashlib
+import io
 import json
 import os
+import zipfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ from tests.framework.aws_lambda.invoked_app import echo
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Record
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.serverless.api import downloads
+from sixfold_functions.serverless.api import downloads, functions
 from sixfold_functions.serverless.catalog import STORE, VERSIONS
 
 pytestmark = pytest.mark.slow
@@ -169,6 +171,19 @@ async def test_a_rejected_function_is_not_created(cloud: Cloud) -> None:
     assert "CreateAlias" in await cloud.call.get_rejection("UnknownOperationException", "get_policy", **ORDERS)
     large = pack(padding=os.urandom(4 << 20).hex())
     assert (await cloud.create(Code={"ZipFile": large}))["CodeSize"] == len(large)
+
+
+async def test_the_name_of_an_older_python_is_accepted_unless_the_archive_is_compiled_for_it(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(functions, "_OLDEST_RUNTIME", "python3.13")
+    compiled = io.BytesIO(pack())
+    with zipfile.ZipFile(compiled, "a") as archive:
+        archive.writestr("fast.cpython-313-x86_64-linux-gnu.so", "")
+    assert (await cloud.create(Runtime="python3.13"))["Runtime"] == "python3.13"
+    assert "FunctionError" not in await cloud.call("invoke", **ORDERS)
+    reason = await cloud.call.get_rejection(INVALID, "update_function_code", **ORDERS, ZipFile=compiled.getvalue())
+    assert "fast.cpython-313-x86_64-linux-gnu.so is compiled for another Python" in reason
 
 
 async def test_policies_decide_and_a_user_gains_no_further_permission(cloud: Cloud) -> None:

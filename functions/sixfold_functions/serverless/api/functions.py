@@ -6,8 +6,11 @@ returns, so a function is always `Active`.
 
 from __future__ import annotations
 
+import io
 import re
+import sysconfig
 import uuid
+import zipfile
 
 from msgspec.structs import replace
 
@@ -35,6 +38,8 @@ VERSIONS_MAX = 1000
 NAME_CHARS_MAX = 64
 MEMORY_MB_DEFAULT = 128
 MEMORY_MB_MAX = 10240
+_OLDEST_RUNTIME = "python3.14"
+"""Accepted on a newer Python too, because clients such as Terraform reject a name that they do not know yet."""
 _HANDLER = re.compile(r"[\w-]+([./][\w-]+)*\.\w+")
 
 
@@ -158,7 +163,7 @@ def _delete_version(request: LambdaRequest, reference: Reference) -> list[Change
 def _check_values(request: LambdaRequest) -> None:
     """Raises AwsError for a value that the model allows, but this system cannot provide."""
     parameters = request.parameters
-    if (runtime := parameters.get("Runtime", RUNTIME)) != RUNTIME:
+    if (runtime := parameters.get("Runtime", RUNTIME)) not in (RUNTIME, _OLDEST_RUNTIME):
         raise invalid_parameter_error(
             f"Runtime: expected {RUNTIME}, the Python of this system, found {runtime}; set it, and build any compiled "
             "packages of the archive for it"
@@ -178,7 +183,20 @@ async def _apply_code(request: LambdaRequest, version: Version, archive: bytes) 
     if not archive:
         raise invalid_parameter_error("ZipFile: expected a ZIP archive, found none")
     code = await store_code(request.process, version.application_id, archive, version.code.entry_point)
+    if version.configuration.requested_runtime not in ("", RUNTIME):
+        _check_compiled_modules(archive)
     return replace(version, code=code)
+
+
+def _check_compiled_modules(archive: bytes) -> None:
+    """Raises AwsError if `archive` has an extension module that only another Python can import."""
+    with zipfile.ZipFile(io.BytesIO(archive)) as file:
+        for name in file.namelist():
+            if re.search(r"\.cpython-[\w-]+\.so$", name) and not name.endswith(sysconfig.get_config_var("EXT_SUFFIX")):
+                raise invalid_parameter_error(
+                    f"ZipFile: {name[:200]} is compiled for another Python; build the archive for {RUNTIME}, the Python "
+                    "of this system"
+                )
 
 
 async def _apply_configuration(request: LambdaRequest, version: Version) -> Version:
@@ -187,7 +205,8 @@ async def _apply_configuration(request: LambdaRequest, version: Version) -> Vers
     before = version.configuration
     after = replace(
         before,
-        runtime=parameters.get("Runtime", before.runtime),
+        runtime=RUNTIME if "Runtime" in parameters else before.runtime,
+        requested_runtime=parameters.get("Runtime", before.requested_runtime),
         timeout_s=parameters.get("Timeout", before.timeout_s),
         memory_mb=parameters.get("MemorySize", before.memory_mb),
         kms_key_arn=parameters.get("KMSKeyArn", before.kms_key_arn),

@@ -67,7 +67,7 @@ class HostedFunction:
             "RevisionId": version.id,
             "Description": version.description,
             "LastModified": modified.isoformat(timespec="milliseconds").replace("+00:00", "+0000"),
-            "Runtime": configuration.runtime or RUNTIME,
+            "Runtime": configuration.requested_runtime or configuration.runtime or RUNTIME,
             "Handler": version.code.entry_point,
             "CodeSha256": format_digest(version),
             "CodeSize": version.code.size_bytes,
