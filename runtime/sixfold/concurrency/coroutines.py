@@ -36,13 +36,3 @@ def resume_in_steps[T](coroutine: Coroutine[Any, Any, T], run_step: RunStep, awa
         except StopIteration as stop:
             result: T = stop.value
             return result
-
-
-def run_without_waits[T](coroutine: Coroutine[Any, Any, T]) -> T:
-    """Returns the result of a coroutine that never waits, so it needs no event loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration as stop:
-        result: T = stop.value
-        return result
-    raise AssertionError(f"{coroutine} has waited")

@@ -12,20 +12,18 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, cast, overload
+from typing import Any, overload
 
 import msgspec
 
 from sixfold import errors
-from sixfold.concurrency.coroutines import run_without_waits
 from sixfold.declaration.functions import AnyFunction, Opener
 from sixfold.errors import AttemptEndedError
 from sixfold.invocation.context import BaseBatchContext, BaseContext
 from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
-from sixfold.state.row_cache import Tables
-from sixfold.state.table import Table, TableReader, wrap_reader
+from sixfold.state.table import Table
 from sixfold.state.window_store import UnreadRowError
 from sixfold_events.event import KeyValue
 
@@ -79,27 +77,12 @@ class Portal:
                 future.cancel()
 
 
-class _BlockingReader(msgspec.Struct):
-    """Reads rows in the thread of a handler. It has only the part of `TableReader` that `Table.get` then needs."""
-
-    portal: Portal
-    reader: TableReader
-
-    def get_row_nowait(self, table: str, partition: int, key: bytes) -> bytes | None:
-        if isinstance(self.reader, Tables):
-            stored = self.reader.get_local_row(table, partition, key)
-            if stored is not msgspec.UNSET:
-                return stored
-        return self.portal.call(self.reader.get_row, table, partition, key)
-
-
-class SyncTable[T]:
+class SyncTable[T](msgspec.Struct, eq=False):
     """A `Table` for plain handlers. It has the same methods, without `await`."""
 
-    def __init__(self, table: Table[T], portal: Portal) -> None:
-        self.name = table.name
-        self._table = table
-        self._portal = portal
+    name: str
+    _table: Table[T]
+    _portal: Portal
 
     @overload
     def get(self, key: KeyValue) -> T | None: ...
@@ -113,8 +96,7 @@ class SyncTable[T]:
     def get(self, key: KeyValue, default: Any = None) -> Any:
         """See `Table.get`."""
         self._portal.check_open()
-        table = wrap_reader(self._table, lambda reader: cast("TableReader", _BlockingReader(self._portal, reader)))
-        return run_without_waits(table.get(key, default))
+        return self._table._get_in_thread(key, default, self._portal.call)  # noqa: SLF001 (handlers must not see it)
 
     def scan(
         self, prefix: KeyValue = "", *, after: KeyValue | None = None, limit: int | None = None
@@ -199,7 +181,8 @@ class SyncContext(BaseContext, SyncResources):
 
     def table(self, name: str, value_type: object = Any) -> SyncTable[Any]:
         """See `Context.table`."""
-        return SyncTable(self._open_table(name, value_type), _require_portal(self._portal, self._effects.function))
+        table = self._open_table(name, value_type)
+        return SyncTable(name, table, _require_portal(self._portal, self._effects.function))
 
     def window[A](self, spec: windows.SpecOf[A]) -> SyncWindow[A]:
         """See `Context.window`."""
