@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import gc
 import json
 import operator
 import random
@@ -15,7 +16,9 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from tests.support.buses import BusLocation
 from tests.support.examples import seeds
+from tests.support.naming import Names
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -23,6 +26,7 @@ from sixfold import Context, Hopping, PermanentError, Retry, Session, SyncContex
 from sixfold.bus.base import NewRecord
 from sixfold.invocation import effects
 from sixfold.invocation.sync_context import Portal
+from sixfold.state.window_store import ThreadTables
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
 from sixfold.worker.executor import HandlerExecutor
@@ -56,6 +60,26 @@ async def test_a_backlog_needs_few_visits_of_the_thread_and_of_the_event_loop() 
             assert await harness.emitted("counts") == [{"count": number + 1} for number in range(1_000)]
     assert submit.call_count < 50
     assert call.call_count < 5
+
+
+async def test_the_rows_of_finished_runs_are_freed_without_the_garbage_collector(
+    bus_location: BusLocation, names: Names
+) -> None:
+    """A busy worker collects only after thousands of runs."""
+
+    @function(name=names("count"), on=names("numbers"), tables="rows")
+    def count(value: dict[str, Any], ctx: SyncContext) -> None:
+        ctx.table("rows").put(ctx.key, value)
+
+    gc.collect()
+    gc.disable()
+    try:
+        async with Harness(count, bus=bus_location.url) as harness:
+            await harness.publish_records(*[NewRecord(names("numbers"), b"{}", b"ada")] * 1_000)
+            await harness.until_idle()
+            assert sum(type(value) is ThreadTables for value in gc.get_objects()) <= 1
+    finally:
+        gc.enable()
 
 
 @pytest.fixture
