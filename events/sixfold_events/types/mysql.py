@@ -7,6 +7,16 @@ import msgspec
 from sixfold_events.event import Event
 
 
+class Cascade(msgspec.Struct, frozen=True, kw_only=True):
+    """A table whose changes can reach a subscribed one through foreign keys. The binlog lacks the rows that these change."""
+
+    schema: str
+    table: str
+    on_delete: bool
+    on_update: list[str]
+    """The columns whose new values are passed on."""
+
+
 class RowSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """A table whose changes are published as events."""
 
@@ -23,9 +33,10 @@ class RowSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """Integer columns that are sent as text, because their values may not fit Avro's `long`."""
     period: list[str] = msgspec.field(default_factory=list)
     """Names that the two columns of system versioning have, or would get. The binlog does not mark them."""
+    cascades: list[Cascade] = msgspec.field(default_factory=list)
 
 
-class DatabaseDefined(Event, topic="mysql.databases", key="name"):
+class DatabaseDefined(Event, topic="mysql.databases", key="name", version=2):
     """The settings of a database. The last event for a name counts."""
 
     name: str
@@ -66,6 +77,19 @@ class DatabaseDefined(Event, topic="mysql.databases", key="name"):
     zones: list[str] = msgspec.field(default_factory=list)
     """The zones that run its servers in turn, and an endpoint each, at their own addresses instead of `host`. If it is
     empty, or the system has no zones, one machine runs them all."""
+    secrets_volume: str = ""
+    """Stands for `volume` in its passwords and certificates, so that they stay when its data is replaced."""
+
+
+class DatabaseAccountsSaved(Event, topic="mysql.accounts", key="volume"):
+    """The present users of a database, with their passwords' hashes and privileges. The last event for a volume counts."""
+
+    volume: str
+    """The database's `secrets_volume`, or else its volume."""
+    accounts: bytes
+    """Compressed, and encrypted with the database's key."""
+    restore_id: str = ""
+    """Changes whenever the database's data goes back in time."""
 
 
 class ServerActivity(msgspec.Struct, frozen=True, kw_only=True):

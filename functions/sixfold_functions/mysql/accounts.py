@@ -41,6 +41,12 @@ _GUARD = "LOCK TABLES"
 this one hides a schema from a grant for `%`."""
 _HIDDEN_PATTERNS = ("mysql", "sys", "sixfold", "performance\\_schema", "#%")
 _INTERNAL_USERS = (OPERATOR, "mariadb.sys")
+OF_APPLICATIONS = (
+    f"user NOT IN {_INTERNAL_USERS} "
+    # MariaDB's installation adds accounts without a password for the machine's own users.
+    "AND NOT (host='localhost' AND JSON_VALUE(priv, '$.authentication_string')<=>'invalid')"
+)
+"""Selects the users and roles of applications in `mysql.global_priv`."""
 _ACCOUNT = re.compile(r"(\w[\w.-]{0,79})(?:@([\w.:%/-]{1,255}))?", re.ASCII)
 _GRANT = re.compile(r"GRANT (.+?) ON (?:\*|`((?:[^`]|``)+)`)\.\* TO ")
 
@@ -188,12 +194,8 @@ async def _read_grants(primary: protocol.Connection, account: Account) -> dict[s
 
 
 async def _list_accounts(primary: protocol.Connection) -> list[Account]:
-    rows = await primary.query(
-        "SELECT user, host FROM mysql.global_priv WHERE host!='' "  # roles have no host
-        # MariaDB's installation adds accounts without a password for the machine's own users.
-        "AND NOT (host='localhost' AND JSON_VALUE(priv, '$.authentication_string')<=>'invalid') ORDER BY user, host"
-    )
-    return [Account(*row.values()) for row in rows if row["user"] not in _INTERNAL_USERS]
+    rows = await primary.query(f"SELECT user, host FROM mysql.global_priv WHERE {OF_APPLICATIONS} ORDER BY user, host")
+    return [Account(*row.values()) for row in rows if row["host"]]  # roles have no host
 
 
 async def describe_user(primary: protocol.Connection, account: Account) -> User:

@@ -3,20 +3,27 @@
 
 from __future__ import annotations
 
-from sixfold_functions.mysql import accounts, scheduler, time_zones
+from sixfold_functions.mysql import accounts, saved_accounts, scheduler, time_zones
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.mysql.saved_accounts import SavedAccounts
 
 _FIND_TABLE = "SELECT 1 FROM information_schema.tables WHERE table_schema='sixfold' AND table_name='volumes'"
 
 
-async def is_complete(server: protocol.Connection, keys: Keys) -> bool:
+async def _has_mark(server: protocol.Connection, name: str) -> bool:
+    """Whether a primary has prepared the data for the volume or the restore `name`. An empty name needs nothing."""
+    return not name or bool(await server.query(f"SELECT 1 FROM sixfold.volumes WHERE name={protocol.quote(name)}"))
+
+
+async def is_complete(server: protocol.Connection, keys: Keys, saved: SavedAccounts | None) -> bool:
     """Whether `server` has all that `run` commits. Raises SqlError."""
-    find_volume = f"SELECT 1 FROM sixfold.volumes WHERE name={protocol.quote(keys.volume)}"
-    return bool(await server.query(_FIND_TABLE) and await server.query(find_volume))
+    if not await server.query(_FIND_TABLE):
+        return False
+    return await _has_mark(server, keys.volume) and await _has_mark(server, saved.restore_id if saved else "")
 
 
-async def run(primary: protocol.Connection, schema: str, keys: Keys) -> None:
+async def run(primary: protocol.Connection, schema: str, keys: Keys, saved: SavedAccounts | None) -> None:
     """Does what no earlier primary has done. It may run again after a crash. Raises SqlError.
 
     The user `admin` gets no global privilege. Even those for monitoring show the statements of other users.
@@ -37,8 +44,11 @@ async def run(primary: protocol.Connection, schema: str, keys: Keys) -> None:
             scheduler.CREATE_TABLE,
             "CREATE TABLE sixfold.volumes (name VARCHAR(255) PRIMARY KEY)",
         )
+    if saved and not await _has_mark(primary, saved.restore_id):
+        await saved_accounts.apply(primary, saved)
+        await primary.execute(f"INSERT INTO sixfold.volumes SET name={protocol.quote(saved.restore_id)}")
     # A clone or a restored database starts with the password of its source, and must never accept that one.
-    if not await is_complete(primary, keys):
+    if not await _has_mark(primary, keys.volume):
         await primary.execute(
             f"ALTER USER IF EXISTS {admin.sql} {password}", f"INSERT INTO sixfold.volumes SET name={volume}"
         )

@@ -12,6 +12,7 @@ capability = Capability(
     needs_linux=True,
     stores=(
         Store("directory", "mysql", "the data of each database", grows=True),
+        Store("topic", "mysql.accounts", "one record for each database"),
         Store("topic", "mysql.backups", "two records for each database, and one for each gap in its log"),
         Store("topic", "mysql.databases", "one record for each database"),
         Store("topic", "mysql.rows.*", "one checkpoint for each database"),
@@ -27,5 +28,8 @@ capability = Capability(
     in_every_zone=True,
     home_only=("mysql.backup", "mysql.rows"),
     sync_zone="sixfold_functions.mysql.instances:sync_zone",
-    state_files=("sixfold_functions.mysql.backup.service:FIRST_START",),
+    state_files=(
+        "sixfold_functions.mysql.backup.service:FIRST_START",
+        "sixfold_functions.mysql.instances:SERVER_VOLUME",
+    ),
 )

@@ -31,6 +31,10 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """`HOST:PORT` for a driver's list of hosts: the servers if they have fixed ports, or else the zones' endpoints."""
     copies: dict[str, int] = {}
     """The number of copies in each location."""
+    changed_users: dict[str, str] = {}
+    """After a restore, the users that differ from those of the restored time, with what was done to each."""
+    kept: str = ""
+    """After a replacement, the database that has the former data."""
 
 
 def write(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:

@@ -33,13 +33,18 @@ class Session(NamedTuple):
         return f"connection {self.id} of {self.user}@{self.host.rpartition(':')[0] or self.host}"
 
 
-async def list_clients(admin: protocol.Connection) -> list[Session]:
-    """Returns all sessions but MariaDB's own, and those of the user of `admin`."""
+async def list_clients(admin: protocol.Connection, condition: str = "TRUE") -> list[Session]:
+    """Returns the sessions that meet `condition`, except MariaDB's own, and those of the user of `admin`."""
     rows = await admin.query(
         "SELECT id, user, host FROM information_schema.processlist "
-        f"WHERE user NOT IN ('{_APPLIER}', 'event_scheduler', SUBSTRING_INDEX(USER(), '@', 1))"
+        f"WHERE user NOT IN ('{_APPLIER}', 'event_scheduler', SUBSTRING_INDEX(USER(), '@', 1)) AND {condition}"
     )
     return [Session(int(row["id"]), row["user"], row["host"]) for row in rows]
+
+
+async def list_deleted_clients(admin: protocol.Connection) -> list[Session]:
+    """Returns the idle sessions of deleted users, which keep their privileges. KILL must not end a commit's wait."""
+    return await list_clients(admin, "command='Sleep' AND BINARY user NOT IN (SELECT user FROM mysql.global_priv)")
 
 
 class RowLockMonitor:

@@ -55,6 +55,7 @@ from sixfold_functions.mysql.errors import (
 from sixfold_functions.mysql.keys import Keys, open_memory_file
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.saved_accounts import SavedAccounts
 from sixfold_functions.shared import debian
 
 PACKAGES = ("mariadb-server", "mariadb-client", "mariadb-backup")
@@ -682,13 +683,13 @@ class Engine:
         """Whether this server stopped being the primary before it compared a bulk insert that may have lost rows."""
         return self._checkpoint.exists() and read_checkpoint(self._checkpoint).has_undecided_commits
 
-    async def bootstrap(self, schema: str) -> None:
+    async def bootstrap(self, schema: str, saved: SavedAccounts | None = None) -> None:
         """Creates the application's `schema`, its user and the schema `sixfold`, unless a primary has done so."""
-        await bootstrap.run(self.admin, schema, self._keys)
+        await bootstrap.run(self.admin, schema, self._keys, saved)
 
-    async def is_bootstrapped(self) -> bool:
+    async def is_bootstrapped(self, saved: SavedAccounts | None) -> bool:
         """Whether this server has applied what `bootstrap` commits."""
-        return await bootstrap.is_complete(self.admin, self._keys)
+        return await bootstrap.is_complete(self.admin, self._keys, saved)
 
     async def commit_promotion(self, server: str) -> None:
         """Commits a transaction which notes that `server` has become the primary."""

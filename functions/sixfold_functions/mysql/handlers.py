@@ -50,8 +50,8 @@ async def run_storage(process: Process) -> None:
 
 @service(
     name="mysql.server",
-    reads=("mysql.databases", "mysql.backups", "mysql.servers.*", "system.zones", VOLUME_TOPICS),
-    writes=("mysql.backups", "mysql.servers.*", VOLUME_TOPICS),
+    reads=("mysql.databases", "mysql.accounts", "mysql.backups", "mysql.servers.*", "system.zones", VOLUME_TOPICS),
+    writes=("mysql.accounts", "mysql.backups", "mysql.servers.*", VOLUME_TOPICS),
     options=("database", "server"),
     settings=("host", "backup-url", *KMS_SETTINGS),
     instances=(),
@@ -96,7 +96,7 @@ async def run_server(process: Process) -> None:
         database_keys.on_rotation = on_rotation
         local_member.update(secret_versions=database.secret_versions)
         programs = await asyncio.to_thread(engine.find_programs)
-        directory = topics.get_database_directory(process.data_dir, database.name) / "servers" / name
+        directory = await instances.claim_server_directory(process, database, name)
         mariadb = engine.Engine(programs, directory, database_keys, process.clock)
         server_monitor = monitor.Monitor(local_member, mariadb)
         serving = local_member.run(server.Server(local_member, mariadb).serve)

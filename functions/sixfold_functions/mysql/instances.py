@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+from pathlib import Path
 
 from sixfold import zones
 from sixfold.bus.base import Bus, UnknownTopicError
+from sixfold.files import private_files
+from sixfold.files.lock import FileLock
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.mysql import DatabaseDefined
@@ -16,6 +20,8 @@ from sixfold_functions.mysql import addresses, topics
 # The supervisor imports this module at each start. So modules that only databases need are imported in the functions.
 
 Options = list[dict[str, str]]
+SERVER_VOLUME = StateFile("mysql/*/servers/*/volume", str, on_damage="recreate")
+"""The volume from which the files in a server's directory come."""
 
 
 def _runs_here(zone: str) -> bool:
@@ -82,6 +88,32 @@ async def sync_zone(process: Process) -> None:
                 await delete_data(process, database)
 
 
+async def claim_server_directory(process: Process, database: DatabaseDefined, server: str) -> Path:
+    """Returns the directory of `server`. After `sixfold mysql replace`, it first moves the files of its volume there.
+
+    Those of another volume wait beside the databases' directories, until their own server starts.
+    """
+    root = topics.get_database_directory(process.data_dir, "")
+    directory = root / database.name / "servers" / server
+    async with FileLock(process.data_dir / "mysql.servers.lock").hold(
+        process.clock, activity="moving a server's files"
+    ):
+        marker = directory / "volume"
+        volume = SERVER_VOLUME.read(marker) or database.secrets_volume or database.volume
+        if volume != database.volume and directory.exists():
+            SERVER_VOLUME.write(marker, volume)
+            parked = root / f"{volume}.parked" / "servers"
+            private_files.make_directory(parked)
+            directory.rename(parked / server)
+        private_files.make_directory(directory.parent)
+        for other in root.glob(f"*/servers/{server}/volume"):
+            if not directory.exists() and SERVER_VOLUME.read(other) == database.volume:
+                other.parent.rename(directory)
+        private_files.make_directory(directory)
+        SERVER_VOLUME.write(marker, database.volume)
+    return directory
+
+
 async def delete_removed_servers(process: Process, database: DatabaseDefined) -> None:
     """Deletes this machine's files of the servers that `database` no longer has."""
     for directory in topics.get_database_directory(process.data_dir, database.name).glob("servers/*"):
@@ -107,5 +139,7 @@ async def delete_data(process: Process, database: DatabaseDefined) -> None:
 
 
 async def _delete_files(process: Process, database: DatabaseDefined) -> None:
-    directory = topics.get_database_directory(process.data_dir, database.name)
-    await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+    for name in (database.name, f"{database.volume}.parked"):
+        await asyncio.to_thread(
+            shutil.rmtree, topics.get_database_directory(process.data_dir, name), ignore_errors=True
+        )

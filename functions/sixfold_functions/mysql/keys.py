@@ -73,7 +73,7 @@ class Keys:
 
     def for_database(self, database: DatabaseDefined) -> Keys:
         """Returns the secrets of `database`, which has the same data key."""
-        return Keys(self._data_key, database.volume, database.secret_versions)
+        return Keys(self._data_key, database.secrets_volume or database.volume, database.secret_versions)
 
     def derive(self, purpose: str, salt: bytes = b"") -> bytes:
         """Derives a 32-byte key for `purpose` and `salt` from the database's data key."""

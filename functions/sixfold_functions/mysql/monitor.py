@@ -1,4 +1,4 @@
-"""Runs beside a database server: applies changed settings, controls scheduled events, and measures the activity.
+"""Runs beside a database server: applies changed settings, controls scheduled events, saves the users, and measures.
 
 It has its own connections, so it never holds up a failover, and it ignores a MariaDB that is down.
 """
@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
 from sixfold_events.types.mysql import ServerActivity
-from sixfold_functions.mysql import election, scheduler, settings, topics
+from sixfold_functions.mysql import diagnostics, election, saved_accounts, scheduler, settings, topics
 from sixfold_functions.mysql.engine import LOG_BYTES_MAX, Engine
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.member import Member
@@ -39,6 +40,7 @@ class Monitor:
         self._engine = engine
         self._applied = member.database.settings_revision, member.database.settings
         self._interrupted_commits = 0
+        self._saved_checksums: list[dict[str, str]] = []
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -46,6 +48,7 @@ class Monitor:
             self._follow_settings(),
             self._repeat(self._sample, SAMPLE_S),
             self._repeat(self._update_scheduler, scheduler.POLL_S),  # on its own, because its commits may wait
+            self._repeat(self._save_accounts, scheduler.POLL_S),
         )
 
     async def _follow_settings(self) -> None:
@@ -68,8 +71,8 @@ class Monitor:
                             await clock.sleep(interval_s)
             except ProtocolError:
                 pass  # MariaDB has ended, which the server reports
-            except (SqlError, OSError) as error:
-                code = error.code if isinstance(error, SqlError) else error.errno  # the text may have users' names
+            except (SqlError, OSError, BusError) as error:
+                code = error.code if isinstance(error, SqlError) else type(error).__name__  # texts have users' names
                 member.logger.warning("monitoring failed", action="mysql.server.monitoring_failed", code=code)
                 await clock.sleep(SAMPLE_S)
             if member.report.role not in election.RUNNING_ROLES:
@@ -79,6 +82,19 @@ class Monitor:
     async def _update_scheduler(self, connection: Connection) -> None:
         is_enabled = self._member.database.settings.get(settings.EVENT_SCHEDULER, "ON") == "ON"
         await self._engine.scheduler.update(connection, is_enabled=is_enabled)
+
+    async def _save_accounts(self, connection: Connection) -> None:
+        member = self._member
+        if member.report.role != election.PRIMARY:
+            self._saved_checksums = []
+            return
+        checksums = await connection.query(saved_accounts.CHECKSUM_QUERY)
+        if checksums != self._saved_checksums:
+            previous = await saved_accounts.load(member.process, member.keys)
+            rows = await saved_accounts.read(connection)
+            saved = saved_accounts.SavedAccounts(previous.restore_id if previous else "", rows)
+            await saved_accounts.store(member.process, member.keys, saved)
+            self._saved_checksums = checksums
 
     async def _sample(self, connection: Connection) -> None:
         member = self._member
@@ -105,6 +121,7 @@ class Monitor:
         )
         member.update(activity=activity)
         await self._report_interrupted_commits(connection)
+        await diagnostics.disconnect(connection, await diagnostics.list_deleted_clients(connection))
         if engine.slow_log.exists() and engine.slow_log.stat().st_size > LOG_BYTES_MAX:
             engine.slow_log.replace(engine.slow_log.with_suffix(".log.1"))
             await connection.execute("FLUSH LOCAL SLOW LOGS")

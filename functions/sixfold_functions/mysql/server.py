@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 
 from sixfold import clock as clocks
 from sixfold.concurrency.tasks import cancel_and_wait, race
-from sixfold_functions.mysql import addresses, election, health, proxy_protocol, topics
+from sixfold_functions.mysql import addresses, election, health, proxy_protocol, saved_accounts, topics
 from sixfold_functions.mysql.backup import primary, snapshots
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.verdict import Verification
@@ -54,6 +54,7 @@ class Server:
         self._blockers = health.BlockerMonitor(member, engine)
         self._applied = START
         self._failures = 0
+        self._saved_accounts: saved_accounts.SavedAccounts | None = None
         self._snapshots = primary.PrimarySnapshots(member, engine)
         self._furthest = 0
         """The highest sequence number that this process has seen applied."""
@@ -125,6 +126,7 @@ class Server:
             raise DatabaseError(f"{problem}; free some space or repair the disk, and the server starts by itself")
         if self._failures >= FAILURES_MAX or not engine.is_usable:
             await self._rebuild()
+        self._saved_accounts = await saved_accounts.load(self._process, member.keys)  # so a failover need not
         options = proxy_protocol.build_options(member.database.proxy_networks)
         host, port = addresses.choose_listen_address(member.database, member.name, member.host)
         host = member.listen_host or host
@@ -273,7 +275,9 @@ class Server:
         member = self._member
         try:
             async with self._limit_response_time():
-                needs_bootstrap = member.report.needs_bootstrap and not await self._engine.is_bootstrapped()
+                is_bootstrapped = not member.report.needs_bootstrap or await self._engine.is_bootstrapped(
+                    self._saved_accounts
+                )
                 applied = await self._engine.read_applied_gtid()
                 verification = await self._engine.read_verification(member.name, member.feed.ddl, cached=True)
                 if verification.verdict == election.DIFFERENT:
@@ -293,7 +297,7 @@ class Server:
         self._applied = applied
         self._furthest = max(self._furthest, applied.sequence)
         member.update(gtid=str(applied), lag_ms=member.feed.compute_lag_ms(applied, clocks.now_ms(self._process.clock)))
-        member.update(needs_bootstrap=needs_bootstrap)
+        member.update(needs_bootstrap=not is_bootstrapped)
         # The lag covers only what the feed has sent. A feed that starts has not yet read what the server has missed.
         is_lag_known = member.report.lag_ms > 0 or leader is None or _parse_sequence(leader.gtid) <= applied.sequence
         if member.feed.is_verified and is_lag_known and member.report.role == election.UNVERIFIED:
@@ -366,7 +370,7 @@ class Server:
     async def _accept_writes(self, recorder: Recorder, *, is_verified: bool) -> None:
         member = self._member
         engine = self._engine
-        await engine.bootstrap(topics.get_schema_name(member.database))
+        await engine.bootstrap(topics.get_schema_name(member.database), self._saved_accounts)
         await engine.prepare_comparisons(member.name, recorder.gtid, member.feed.ddl, is_verified=is_verified)
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
         # which has used the same sequence number sees that it has diverged.

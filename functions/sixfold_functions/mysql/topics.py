@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from sixfold import errors, publisher
@@ -24,6 +24,7 @@ from sixfold_events import Event
 from sixfold_events.event import get_key
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.mysql import (
+    DatabaseAccountsSaved,
     DatabaseBackupChecked,
     DatabaseDefined,
     DatabaseGapFound,
@@ -34,8 +35,10 @@ from sixfold_functions.mysql.errors import DatabaseError
 
 DATABASES = TopicSpec(name="mysql.databases", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 BACKUPS = TopicSpec(name="mysql.backups", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
+ACCOUNTS = TopicSpec(name="mysql.accounts", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 REJECTED_ROWS = TopicSpec(name="mysql.rejected-rows", partitions=1, retention_ms=30 * 24 * 3_600_000)
-TOPICS = (REJECTED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000))
+_SERVERS = TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000)
+TOPICS = (ACCOUNTS, REJECTED_ROWS, BACKUPS, DATABASES, _SERVERS)
 SERVERS_MAX = 16
 """Maximum number of servers in one database: a primary and 15 replicas, as in Aurora."""
 RETRY_S = 0.2
@@ -129,17 +132,23 @@ async def define(process: Process, database: DatabaseDefined, *, previous: Datab
     `previous` is None for a name that no database has had. Raises DatabaseError if another command has replaced
     `previous`, which `lock_database` prevents only on one machine.
     """
+    await define_all(process, [(previous, database)])
+
+
+async def define_all(process: Process, changes: Sequence[tuple[DatabaseDefined | None, DatabaseDefined]]) -> None:
+    """Like `define`, for pairs of the previous settings and the new ones. They go into one batch of one partition."""
     bus = process.require_bus()
-    name = database.name
+    name = " or ".join(database.name for _, database in changes)
     partition = TopicPartition(DATABASES.name, 0)
-    await bus.create_topics([DATABASES, build_servers_topic(name)])
+    await bus.create_topics([DATABASES, *(build_servers_topic(database.name) for _, database in changes)])
+    records = [publisher.create_record(database, source="/mysql", clock=process.clock) for _, database in changes]
     lock = FileLock(process.data_dir / f"{DATABASES.name}.lock")
     async with lock.hold(process.clock, activity="waiting for another command that stores a database's settings"):
         offsets = await bus.written_offsets([partition])
         stored = await load_definitions(bus, process.registry, deleted=True)
-        if stored.get(name) != previous:
+        if any(stored.get(database.name) != previous for previous, database in changes):
             raise DatabaseError(f"another command has changed {name} since this one started; repeat this one")
-        (position,) = await bus.publish([publisher.create_record(database, source="/mysql", clock=process.clock)])
+        position, *_ = await bus.publish(records)
     if position.offset != offsets[partition].end:  # Kafka has no conditional write
         raise DatabaseError(
             f"a command on another machine changed a database at the same time. If that was {name}, its change may be "
@@ -191,10 +200,10 @@ async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseSe
     return reports
 
 
-async def publish_to_backups(process: Process, event: Event) -> None:
-    """Publishes the result of a check of a backup, a gap, or a request for a snapshot. Raises BusError."""
+async def publish_to_backups(process: Process, event: Event, topic: TopicSpec = BACKUPS) -> None:
+    """Publishes the result of a check of a backup, a gap, a request for a snapshot, or accounts. Raises BusError."""
     bus = process.require_bus()
-    await bus.create_topics([BACKUPS])
+    await bus.create_topics([topic])
     await bus.publish([publisher.create_record(event, source="/mysql", clock=process.clock)])
 
 
@@ -212,6 +221,20 @@ async def load_backup_events[BackupEvent: (DatabaseBackupChecked, DatabaseGapFou
     await bus.create_topics([BACKUPS])
     await reader.read_once(bus, process.registry, BACKUPS.name, apply)
     return list(events.values())
+
+
+async def load_saved_accounts(process: Process) -> dict[str, DatabaseAccountsSaved]:
+    """Returns the last saved accounts of each database, by their volume. Raises BusError."""
+    bus = process.require_bus()
+    events: dict[str, DatabaseAccountsSaved] = {}
+
+    def apply(event: Event) -> None:
+        if isinstance(event, DatabaseAccountsSaved):
+            events[event.volume] = event
+
+    await bus.create_topics([ACCOUNTS])
+    await reader.read_once(bus, process.registry, ACCOUNTS.name, apply)
+    return events
 
 
 async def load_last_check(process: Process, volume: str) -> DatabaseBackupChecked | None:

@@ -7,13 +7,16 @@ import contextlib
 import json
 import re
 import shutil
-from collections.abc import Iterator
+import ssl
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import pymysql
 import pytest
 from tests.cloud.mysql import databases
 from tests.cloud.mysql.databases import Database
+from tests.cloud.mysql.test_first_hour import run_as
 from tests.framework.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
 from tests.support.tree import start_detached
@@ -46,6 +49,21 @@ def insert_order(database: Database, body: str = "'confidential'") -> list[tuple
     return database.run(f"INSERT INTO orders (body) VALUES ({body})", ROWS)
 
 
+def moment() -> str:
+    at_ms = clock.now_ms(clock.SystemClock())
+    eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
+    return times.format_time(at_ms)
+
+
+def set_password(sixfold: Sixfold, *args: str) -> str:
+    return Path(sixfold.json("mysql", *args)["password_file"]).read_text()
+
+
+def check_denied(database: Database, user: str, password: str, statement: str = "DO 0") -> None:
+    with pytest.raises(pymysql.OperationalError, match="denied"):
+        run_as(database, user, password, statement)
+
+
 def take_snapshot(database: Database) -> dict[str, Any]:
     """Runs a check. Returns the newest snapshot, which must have the last transaction."""
     database.wait_until_synced()  # a comparison of the servers commits too
@@ -72,11 +90,6 @@ def forget_local_snapshots(sixfold: Sixfold) -> None:
 
 @pytest.mark.integrity
 def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
-    def moment() -> str:
-        at_ms = clock.now_ms(clock.SystemClock())
-        eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
-        return times.format_time(at_ms)
-
     states = [(insert_order(shop), moment())]  # before the first snapshot
     insert_order(shop, "REPEAT('confidential', 500000)")
     take_snapshot(shop)
@@ -97,6 +110,8 @@ def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold:
         ("restore new --from shop --to 2999-01-01T00:00:00Z", "expected a time from"),
         ("restore new --from shop --to yesterday", "is not a time"),
         ("restore shop --from shop", "expected another name"),
+        ("replace shop --with shop", "expected another database"),
+        ("replace shop --with new", "new"),
         ("clone new --from shpo", "shop"),
         ("clone ../new --from shop", "lower-case letter"),
     ],
@@ -138,6 +153,106 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
         assert sixfold.run("volume", "read", "--volume", "mysql-again", "--from", "1", "--count", "1").returncode
         sixfold.run_ok("mysql", "create", "again", "--replicas", "1")
         assert again.run(ROWS, port=again.wait_until_synced()["b"]["port"]) == rows
+
+
+@pytest.mark.integrity
+def test_withdrawn_access_stays_withdrawn_in_a_restore_of_a_deleted_database(sixfold: Sixfold) -> None:
+    crm = databases.up(sixfold, "crm", "--replicas", "0")
+    crm.run("CREATE TABLE t SELECT 7 n")
+    old = {
+        user: set_password(sixfold, "users", "create", user, "--role", "owner", "--database", "crm")
+        for user in ("leaver", "author", "app", "demoted", "same")
+    }
+    run_as(crm, "author", old["author"], "CREATE VIEW crm.v AS SELECT n FROM crm.t")
+    at = moment()
+    with pymysql.connect(port=crm.access["port"], user="leaver", password=old["leaver"], database="crm") as connection:
+        sixfold.run_ok("mysql", "users", "delete", "leaver", "--database", "crm")
+
+        def is_closed() -> bool:
+            with contextlib.suppress(pymysql.OperationalError):
+                return not databases.query(connection, "SELECT n FROM t")
+            return True
+
+        eventually_sync(is_closed, "the connection of the deleted user is closed")
+    sixfold.run_ok("mysql", "users", "delete", "author", "--force", "--database", "crm")
+    sixfold.run_ok("mysql", "users", "grant", "demoted", "--role", "read", "--database", "crm")
+    password = set_password(sixfold, "rotate", "crm", "--user", "app")
+    later = "CREATE TABLE crm.later (n INT); CREATE ROLE r; GRANT SELECT (n) ON crm.later TO r"
+    assert sixfold.spawn("mysql", "shell", "crm", "--operator", "-e", later).returncode == 0
+    sixfold.run_ok("mysql", "delete", "crm", "--yes")
+    with derived_database(sixfold, "restore", "crm-past", "crm", "--to", at) as past:
+        assert {user: action.partition(",")[0] for user, action in past.access["changed_users"].items()} == {
+            "app": "has its present password",
+            "author": "disabled",
+            "demoted": "has its present privileges",
+            "leaver": "deleted",
+            "r@": "created",
+        }
+        for user in ("leaver", "author", "app"):
+            check_denied(past, user, old[user])
+        check_denied(past, "demoted", old["demoted"], "DELETE FROM crm.t")
+        for user, valid in {"app": password, "demoted": old["demoted"], "same": old["same"]}.items():
+            assert run_as(past, user, valid, "SELECT n FROM crm.v") == [(7,)]
+        assert past.run("SELECT n FROM v") == [(7,)]
+
+
+@pytest.mark.integrity
+def test_a_restored_database_takes_its_sources_place_also_if_the_command_is_killed(sixfold: Sixfold) -> None:
+    def kill_replacement(when: Callable[[], object]) -> None:
+        with sixfold.start("mysql", "replace", "web", "--with", "past") as running:
+            eventually_sync(when, "the command has come that far")
+            running.kill()
+
+    def has_process(prefix: str) -> bool:
+        return any(process["name"].startswith(prefix) for process in sixfold.json("status")["processes"])
+
+    web = databases.up(sixfold, "web")
+    web.run(
+        "CREATE TABLE orders (id BIGINT PRIMARY KEY)", "INSERT INTO orders VALUES (1)", "CREATE TABLE log LIKE orders"
+    )
+    sixfold.run_ok("mysql", "rows", "add", "orders", "--database", "web")
+    leaver = set_password(sixfold, "users", "create", "leaver", "--role", "read", "--database", "web")
+    web.wait_until_synced()
+    at = moment()
+    web.run("DELETE FROM orders", "DROP TABLE log", "CREATE TABLE later LIKE orders")
+    sixfold.json(
+        "mysql", "restore", "past", "--from", "web", "--to", at, "--replicas=0", "--port", databases.free_port()
+    )
+    sixfold.run_ok("mysql", "users", "delete", "leaver", "--database", "web")
+    newcomer = set_password(sixfold, "users", "create", "newcomer", "--role", "read", "--database", "web")
+    password = set_password(sixfold, "rotate", "web")
+    tls = ssl.create_default_context(cafile=web.access["ca_file"])
+
+    with databases.writing(web.connect, "later", acknowledged := list[int](), pause_s=0.05):
+        kill_replacement(lambda: not has_process("mysql.endpoint.web"))
+        kill_replacement(lambda: has_process("mysql.endpoint.web"))
+        result = sixfold.json("mysql", "replace", "web", "--with", "past")
+    assert (result["dsn"], result["kept"]) == (web.access["dsn"], "web-old")
+    assert result["changed_users"] == {"leaver": "deleted", "newcomer": "created"}
+    assert Path(web.access["password_file"]).read_text() == password
+    for server in web.wait_until_synced().values():
+        with web.connect(port=server["port"], ssl=tls) as connection:
+            assert databases.query(connection, ROWS) == [(1,)]
+        at_server = Database(sixfold, {**web.access, "port": server["port"]})
+        assert run_as(at_server, "newcomer", newcomer, "SELECT * FROM web.log") == []
+        check_denied(at_server, "leaver", leaver)
+    eventually_sync(
+        lambda: (
+            [(t["state"], t["published"]) for t in sixfold.json("mysql", "rows", "list", "--database", "web")]
+            == [("streaming", 1)]
+        ),
+        "the topic has a snapshot of the restored table",
+    )
+
+    kept = Database(sixfold, sixfold.json("mysql", "create", "web-old"))
+    assert set(acknowledged) <= {number for (number,) in kept.run("SELECT id FROM later")}
+    assert kept.run(ROWS) == []
+    check_denied(kept, "admin", password)
+    assert not list(sixfold.data_dir.glob("mysql/past")) + list(sixfold.data_dir.glob("mysql/*.parked/servers/*"))
+    assert sixfold.json("mysql", "replace", "web", "--with", "past")["kept"] == "web-old"
+    sixfold.run_ok("mysql", "delete", "web-old", "--yes")
+    assert web.run("INSERT INTO orders VALUES (2)", ROWS) == [(1,), (2,)]
+    sixfold.run_ok("mysql", "delete", "web", "--yes")
 
 
 @pytest.mark.long

@@ -422,7 +422,9 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
         shop.sixfold.run_ok("stop", THREE_NODES[0])
     table = new_table(shop)
     with without_quorum(shop, f"INSERT INTO {table} (id) VALUES (1)") as commit:
-        assert "commits wait" in shop.sixfold.run_ok("mysql", "status")
+        status = shop.sixfold.run_ok("mysql", "status")
+        assert "commits wait" in status
+        assert "○ ended" in status
         rejection = shop.sixfold.run_failing("mysql", "promote", "--timeout", "5", code=1)
         assert "without a quorum" in " ".join(rejection.split())
         assert (shop.run(f"SELECT id FROM {table}"), commit.done()) == ([], False)

@@ -603,11 +603,36 @@ def test_a_rejected_change_names_each_whole_key_and_the_snapshot_that_publishes_
     assert summaries(shop, "visits") == [("r", (datetime.datetime.fromisoformat("2026-07-01 10:00"),))]
 
 
+def test_each_transaction_that_can_cascade_is_reported(shop: Database) -> None:
+    shop.run(
+        "CREATE TABLE firms (id INT PRIMARY KEY, name TEXT)",
+        "CREATE TABLE teams (id INT PRIMARY KEY, n INT, firm INT REFERENCES firms (id) ON DELETE CASCADE)",
+        "CREATE TABLE towns (id INT PRIMARY KEY)",
+    )
+    team = "team INT REFERENCES teams (id) ON DELETE CASCADE ON UPDATE CASCADE"
+    subscribe(shop, "staff", f"(id INT PRIMARY KEY, {team}, town INT REFERENCES towns (id))")
+    shop.run(
+        "INSERT INTO firms VALUES (1, 'a'), (2, 'b')",
+        "INSERT INTO teams VALUES (1, 0, 1)",
+        "INSERT INTO towns VALUES (1)",
+        "INSERT INTO staff VALUES (1, 1, NULL)",
+        "UPDATE teams SET n=1",
+        "UPDATE firms SET id=3 WHERE id=2",
+        "DELETE FROM towns",
+    )
+    assert (len(events(shop, "staff")), get_table_status(shop, "staff")["incomplete_since"]) == (1, "")
+    [(first,)] = shop.run("UPDATE teams SET id=2", "SELECT @@last_gtid")
+    statements = ("DELETE FROM firms WHERE id=1", "DELETE FROM firms")
+    [(second,)] = shop.run("BEGIN", *statements, "COMMIT", "SELECT @@last_gtid")
+    assert (len(events(shop, "staff")), get_table_status(shop, "staff")["incomplete_since"]) == (1, first)
+    assert [rejection.gtid for rejection in read_rejections(shop, "staff")] == [first, second]
+
+
 def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY)", "CREATE VIEW a_view AS SELECT 1")
     child = "(parent INT, CONSTRAINT owner FOREIGN KEY (parent) REFERENCES parents (id) ON DELETE SET NULL)"
     cascade, keyless = subscribe(shop, "children", child)["warnings"]
-    assert "foreign key owner" in cascade
+    assert "a change of parents" in cascade
     assert "no primary key" in keyless
     for args, code, message in [
         ("add absent", 1, "check its name"),

@@ -313,12 +313,12 @@ class FakeEngine:
     async def check_commits(self, events: list[bytes]) -> None:
         pass
 
-    async def bootstrap(self, schema: str) -> None:
+    async def bootstrap(self, schema: str, saved: object) -> None:
         if not self.has_system_schema:
             await self._mariadb.commit(model.DDL, "first user")
             await self._mariadb.commit(model.DDL, model.SYSTEM_SCHEMA)
 
-    async def is_bootstrapped(self) -> bool:
+    async def is_bootstrapped(self, saved: object) -> bool:
         return self.has_system_schema
 
     async def commit_promotion(self, server: str) -> None:

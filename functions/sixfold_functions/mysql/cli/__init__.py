@@ -40,6 +40,7 @@ from sixfold_functions.mysql.cli import (
     importing,
     processes,
     queries,
+    replacement,
     restart,
     rows,
     settings,
@@ -57,7 +58,7 @@ app = typer.Typer(
     epilog="Example:  sixfold mysql create shop",
 )
 app.command("list-backups")(backups.backups)
-for _command in (backups.snapshot, backups.retain, backups.restore, backups.clone, verify.verify):
+for _command in (backups.snapshot, backups.retain, backups.restore, backups.clone, replacement.replace, verify.verify):
     app.command()(_command)
 command(app)(queries.queries)
 app.add_typer(rows.app, name="rows")
@@ -69,6 +70,7 @@ app.command("rotate")(users.rotate)
 app.command("update-time-zones")(users.update_time_zones)
 
 _NODE_SYMBOLS = {"up": ("●", "green"), "down": ("○", "red"), "unknown": ("?", "yellow")}
+_NODE_STATES = {"down": "ended", "unknown": "no reply", "catching up": "catching up, which is normal under writes"}
 _COLORS = {election.PRIMARY: "green", election.REPLICA: "green", election.STOPPED: "red", client.SILENT: "red"}
 
 
@@ -249,8 +251,20 @@ def _render_status(database_status: client.DatabaseStatus) -> RenderableType:
         *([key_warning] if tables_without_key else []),
         *(Text(warning, style="yellow") for warning in checks.list_warnings(database_status)),
         _render_quorum(database_status),
+        *_render_legend(database_status),
         Text("backup: ") + backups.format_check(database_status.backup_check),
     )
+
+
+def _render_legend(database_status: client.DatabaseStatus) -> list[Text]:
+    """Explains the symbols of the storage nodes, unless all are up."""
+    states = sorted({node.state for node in database_status.volume.nodes})
+    entries = (Text.assemble(_get_node_symbol(state), f" {_NODE_STATES.get(state, state)}") for state in states)
+    return [] if states == ["up"] else [Text(", ").join(entries)]
+
+
+def _get_node_symbol(state: str) -> tuple[str, str]:
+    return _NODE_SYMBOLS.get(state, ("◐", "yellow"))
 
 
 def _render_quorum(database_status: client.DatabaseStatus) -> Text:
@@ -258,7 +272,7 @@ def _render_quorum(database_status: client.DatabaseStatus) -> Text:
     for location, nodes in database_status.volume.group_by_location().items():
         line.append(f"{location} ")
         for node in nodes:
-            line.append(*_NODE_SYMBOLS.get(node.state, ("◐", "yellow")))
+            line.append(*_get_node_symbol(node.state))
         line.append("  ")
     count = f"{database_status.volume.responding_nodes} of {len(database_status.volume.nodes)} nodes respond, and a commit needs 4"
     if database_status.volume.is_quorum_unknown:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import uuid
 from typing import Annotated
 
 import msgspec
@@ -22,10 +24,11 @@ from sixfold_events.types.mysql import (
     DatabaseGapFound,
     DatabaseSnapshotRequested,
 )
-from sixfold_functions.mysql import client, election, keys, topics
+from sixfold_functions.mysql import access, client, election, keys, saved_accounts, topics
 from sixfold_functions.mysql.backup import cycle, gaps, snapshots
 from sixfold_functions.mysql.cli import creation, processes, verify
 from sixfold_functions.mysql.cli.creation import Name
+from sixfold_functions.mysql.connection_files import ConnectionInfo
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication.log import TransactionLog, parse_label
 from sixfold_functions.volume import client as volumes
@@ -34,6 +37,7 @@ COMPLETE_TIMEOUT_S = 20.0
 """How long a command waits for the last commits to reach the backup."""
 DELETE_TIMEOUT_S = 5.0
 """How long `delete` waits for the backup. It is short, because `delete` must also remove a stopped database."""
+SAVE_TIMEOUT_S = 10.0
 POLL_S = 0.5
 ATTEMPTS_MAX = 3
 
@@ -72,7 +76,7 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     check: DatabaseBackupChecked | None
 
 
-async def _load_definition(process: Process, name: str) -> DatabaseDefined:
+async def load_definition(process: Process, name: str) -> DatabaseDefined:
     """Returns the definition of the database `name`, even if it was deleted. Raises UsageError.
 
     An empty name selects the only existing database.
@@ -158,7 +162,7 @@ async def backups(process: Process, name: Name = "") -> Result:
 
     Example:  sixfold mysql list-backups shop
     """
-    database = await _load_definition(process, name)
+    database = await load_definition(process, name)
     status = await _load_backup_status(process, database)
     if not database.deleted and not await _has_replica(process, database):
         warning = (
@@ -271,6 +275,8 @@ def restore(
 ) -> Result:
     """Make a new database with all that another one had committed at a time. That one may be running, lost or deleted.
 
+    The new one has that one's present users, passwords and privileges. The command lists those that have changed.
+
     Example:  sixfold mysql restore yesterday --from shop --to 2026-12-24T10:15:03Z
     """
     at_ms = None if to is None else times.parse_time(to)
@@ -302,7 +308,7 @@ def _create_from_backup(
         """Returns None if the new database has found a gap in the log. The next attempt knows it."""
         async with base.process(ctx) as process, topics.lock_database(process, new):
             bus = process.require_bus()
-            source = await _load_definition(process, source_name)
+            source = await load_definition(process, source_name)
             if new == source.name:
                 raise errors.UsageError(f"expected another name than {new}, so that its backup stays restorable")
             existing = await topics.load_definitions(bus, process.registry, deleted=True)
@@ -330,6 +336,8 @@ def _create_from_backup(
             await topics.define(process, reservation, previous=existing.get(new))
             with Wait("making its volume"):
                 restored = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
+            await wait_until_users_saved(process, source, secrets)
+            await pass_users_on(process, source, secrets, database)
             started_ms = clock.now_ms(process.clock)
             database = await creation.add(process, database, previous=reservation, requested_port=port)
             try:
@@ -339,7 +347,7 @@ def _create_from_backup(
                     raise
                 return None
             is_verified = await _warn_if_unverified(process, database, secrets, started_ms)
-            connection_info = await creation.write_connection_info(process, database, secrets)
+            connection_info = await describe_restored(process, database, secrets)
         at = times.format_optional_time(restored.origin.at_ms)
         origin = f"{new} has what {source.name} had at {at}" if is_verified else f"{new} has the commits up to {at}"
         return Result(connection_info, [origin, creation.render_connection_info(connection_info)])
@@ -365,6 +373,37 @@ _INHERITED = (
     "retention_days",
 )
 """The fields that a new database takes from its source. The address is not one of them."""
+
+
+async def wait_until_users_saved(process: Process, source: DatabaseDefined, secrets: keys.Keys) -> None:
+    """Waits until the primary of `source` has saved the last change of its users, if it has one that responds."""
+    if source.deleted or not client.find_primary(await client.load_server_reports(process, source)):
+        return
+    with Wait(f"reading the users of {source.name}"), contextlib.suppress(DatabaseError, TimeoutError):
+        async with asyncio.timeout(SAVE_TIMEOUT_S), access.open_session(process, source.name) as session:
+            while True:
+                saved = await saved_accounts.load(process, secrets)
+                if saved and saved.rows == await saved_accounts.read(session.primary):
+                    return
+                await process.clock.sleep(client.POLL_S)
+
+
+async def pass_users_on(process: Process, source: DatabaseDefined, secrets: keys.Keys, target: DatabaseDefined) -> None:
+    """Makes the first primary of `target` take the saved users of `source`, whose keys are `secrets`."""
+    if saved := await saved_accounts.load(process, secrets):
+        await saved_accounts.store(process, secrets.for_database(target), saved._replace(restore_id=uuid.uuid4().hex))
+    else:
+        warning = f"warning: no primary of {source.name} has saved its users, so they go back in time with the data; check them"
+        output.errors.print(Text(warning, "yellow"))
+
+
+async def describe_restored(process: Process, database: DatabaseDefined, secrets: keys.Keys) -> ConnectionInfo:
+    """Writes the files for the clients of the restored `database`. The result lists the users that have changed."""
+    connection_info = await creation.write_connection_info(process, database, secrets)
+    async with access.open_session(process, database.name) as session:
+        saved = await saved_accounts.load(process, session.keys)
+        changes = await saved_accounts.list_changes(session.primary, saved.restore_id) if saved else {}
+    return msgspec.structs.replace(connection_info, changed_users=changes)
 
 
 async def _complete_backup(process: Process, source: DatabaseDefined) -> None:

@@ -177,7 +177,13 @@ def choose_volume_name(name: str, existing: Collection[DatabaseDefined]) -> str:
         return f"mysql-{name}"
     if not former.deleted:
         raise errors.UsageError(f"database {name} exists; choose another name, or: sixfold mysql delete {name}")
-    return f"mysql{int(former.volume.partition('-')[0].removeprefix('mysql') or 1) + 1}-{name}"
+    return format_next_volume_name(name, existing)
+
+
+def format_next_volume_name(name: str, existing: Collection[DatabaseDefined]) -> str:
+    """Returns a volume name that has never been used. A replacement gives volumes to other names, so all count."""
+    number = max(int(database.volume.partition("-")[0].removeprefix("mysql") or 1) for database in existing)
+    return f"mysql{number + 1}-{name}"
 
 
 def _lock_creation(process: Process) -> contextlib.AbstractAsyncContextManager[None]:
@@ -293,5 +299,7 @@ def render_connection_info(connection_info: ConnectionInfo) -> Table:
     table.add_row("copies", output.escape_markup(copies))
     table.add_row("password in", output.escape_markup(connection_info.password_file))
     table.add_row("TLS with", output.escape_markup(connection_info.ca_file))
+    for user, action in connection_info.changed_users.items():
+        table.add_row("user", output.escape_markup(f"{user}: {action}"))
     table.add_row("try it", f"sixfold mysql shell {connection_info.name}")
     return table

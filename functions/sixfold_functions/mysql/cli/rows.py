@@ -157,6 +157,7 @@ async def _add(
         snapshot_ms=now_ms if snapshot else start.snapshot_ms,
         as_string=sorted({*start.as_string, *as_string}),
         period=definition.period,
+        cascades=cascades,
     )
     await _check_registry(process, subscription.topic)
     if former is None:
@@ -171,8 +172,8 @@ async def _add(
         [*(row_subscription for row_subscription in database.rows if row_subscription is not former), subscription],
     )
     warnings = [
-        f"MariaDB writes no binlog for rows that the foreign key {foreign_key} changes or deletes, so they get no events"
-        for foreign_key in cascades
+        f"rows that a foreign key changes after a change of {parent} get no events, and the topic is then incomplete"
+        for parent in sorted({cascade.table for cascade in cascades})
     ]
     warnings += [] if definition.table.key else ["the table has no primary key, so its events have no key"]
     module = envelope.Envelope(database.name, subscription, definition.table).generate_module()

@@ -192,7 +192,7 @@ async def delete_user(
     database: Database = "",
     force: Annotated[bool, typer.Option("--force", help="Also if views, triggers or routines run as it.")] = False,
 ) -> Result:
-    """Delete a user. Its open connections stay.
+    """Delete a user. Its connections are closed as soon as they are idle.
 
     Example:  sixfold mysql users delete reports
     """

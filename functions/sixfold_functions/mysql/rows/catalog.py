@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from sixfold.process import Process
-from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.mysql import Cascade, DatabaseDefined
 from sixfold_functions.mysql import access
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.keys import Keys
@@ -145,16 +145,27 @@ def _resolve_type(column: dict[str, str]) -> tuple[ColumnKind, str]:
     return _TYPES.get(column["type"]) or (_STORED_TEXT if charset else (ColumnKind.BYTES, "{}"))
 
 
-async def find_cascades(primary: protocol.Connection, name: Name) -> list[str]:
-    """Returns the foreign keys that change rows of the table `name` automatically, as with ON DELETE CASCADE.
-
-    The binlog does not contain these changes.
-    """
-    constraints = await primary.query(
-        "SELECT constraint_name AS name FROM information_schema.referential_constraints "
-        f"WHERE {_format_table_condition(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
-    )
-    return [row["name"] for row in constraints]
+async def find_cascades(primary: protocol.Connection, name: Name) -> list[Cascade]:
+    """Returns the tables whose changes reach the table `name`, as with ON DELETE CASCADE, also through other tables."""
+    cascades = []
+    children = [name]
+    for child in children:
+        keys = await primary.query(
+            "SELECT referenced_table_schema AS db, usages.referenced_table_name AS parent, referenced_column_name AS name, "
+            "delete_rule RLIKE 'CASCADE|SET' AS deletes, update_rule RLIKE 'CASCADE|SET' AS updates "
+            "FROM information_schema.referential_constraints JOIN information_schema.key_column_usage AS usages "
+            f"USING (constraint_schema, constraint_name, table_name) WHERE {_format_table_condition(child)} "
+            f"AND constraint_schema={protocol.quote(child[0])} AND referenced_column_name IS NOT NULL "
+            "HAVING deletes OR updates"
+        )
+        for key in keys:
+            on_update = [key["name"]] if key["updates"] == "1" else []
+            cascades.append(
+                Cascade(schema=key["db"], table=key["parent"], on_delete=key["deletes"] == "1", on_update=on_update)
+            )
+            if (parent := (key["db"], key["parent"])) not in children:
+                children.append(parent)
+    return cascades
 
 
 async def read_rows(primary: protocol.Connection, definition: TableDefinition) -> AsyncIterator[Row]:

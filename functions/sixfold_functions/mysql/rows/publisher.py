@@ -20,7 +20,7 @@ from sixfold.concurrency.tasks import race
 from sixfold.process import Process, run_with_restarts
 from sixfold.schema_registry import settings as registry_settings
 from sixfold_events import avro, canonical
-from sixfold_events.types.mysql import DatabaseDefined, DatabaseRowRejected, RowSubscription, TableProgress
+from sixfold_events.types.mysql import Cascade, DatabaseDefined, DatabaseRowRejected, RowSubscription, TableProgress
 from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import PositionError
@@ -44,13 +44,18 @@ _RECORD_OVERHEAD_BYTES = 1500
 """Maximum size of a record's headers. They contain the topic's name twice."""
 _KEY_CHARS_MAX = 1000
 _NO_COLUMNS = Table((), ())
+_RESTRICT = "use RESTRICT, and change them with your own statements"
 _REASONS = {
     Effect.ALTERS: "DDL may have added, changed or removed rows without events; subscribe the table again with --snapshot",
-    Effect.CASCADES: "a new foreign key changes rows without events; use RESTRICT, and change them with your own statements",
+    Effect.CASCADES: f"a new foreign key changes rows without events; {_RESTRICT}",
     Effect.WRITES: "expected rows in the binlog, found a statement; set binlog_format=ROW",
     Effect.WRITES_INDIRECTLY: "expected rows in the binlog, found a statement that may change this table through a view, "
     "trigger or function; set binlog_format=ROW",
 }
+
+
+Cascades = dict[Name, list[tuple[Name, Cascade]]]
+"""For a table, the subscribed tables that its changes can reach through foreign keys."""
 
 
 class _TargetReached(Exception):  # noqa: N818 (no error)
@@ -121,6 +126,7 @@ class Publisher:
         self._keys = keys
         self._log = log
         self._subscribers: dict[Name, _Subscriber] = {}
+        self._cascades: Cascades = {}
         self._pending_records: list[NewRecord] = []
         self._pending_bytes = 0
         self._send_lock = asyncio.Lock()
@@ -142,7 +148,10 @@ class Publisher:
         await bus.create_topics([spec for spec in (*specs, topics.REJECTED_ROWS) if spec.name not in existing])
         stored = await progress.load(self._process, self._database)
         for subscription, table_progress, spec in zip(subscriptions, stored, specs, strict=True):
-            self._subscribers[subscription.schema, subscription.table] = _Subscriber(subscription, table_progress, spec)
+            name = subscription.schema, subscription.table
+            self._subscribers[name] = _Subscriber(subscription, table_progress, spec)
+            for cascade in subscription.cascades:
+                self._cascades.setdefault((cascade.schema, cascade.table), []).append((name, cascade))
         self._has_progress.set()
         await race(self._read_until_stopped(), self._keep_sending(), self._keep_checkpoints())
 
@@ -255,7 +264,8 @@ class Publisher:
 
         `is_first` means that the log has no transactions before `start`.
         """
-        assembler = transactions.TransactionAssembler(self._subscribers, self._keys, self._process.data_dir)
+        names = {*self._subscribers, *self._cascades}
+        assembler = transactions.TransactionAssembler(names, self._keys, self._process.data_dir)
 
         async def deliver(batch: EventBatch) -> None:
             for event in batch.events:
@@ -285,7 +295,7 @@ class Publisher:
     ) -> None:
         gtid = transaction.gtid
         numbers = dict.fromkeys(pending_subscribers, 0)
-        for name, change in _decode_changes(pending_subscribers, transaction.events):
+        for name, change in _decode_changes(pending_subscribers, self._cascades, transaction.events):
             subscriber = pending_subscribers[name]
             if subscriber.error:
                 continue
@@ -436,7 +446,7 @@ def _estimate_size(record: NewRecord) -> int:
 
 
 def _decode_changes(
-    pending_subscribers: dict[Name, _Subscriber], events: Iterable[bytes] | None
+    pending_subscribers: dict[Name, _Subscriber], cascades: Cascades, events: Iterable[bytes] | None
 ) -> Iterator[tuple[Name, tuple[Table, str, Row | None, Row | None] | RowError | Effect]]:
     """Yields (table name, row change) for the binlog `events` of one transaction.
 
@@ -448,22 +458,53 @@ def _decode_changes(
         yield from ((name, unknown) for name in pending_subscribers)
         return
     table_maps: dict[bytes, bytes] = {}
+    reported: set[Name] = set()
     for event in events:
         if event[4] == tables.TABLE_MAP:
             table_maps[event[tables.TABLE_ID]] = event
         elif event[4] in statements.EVENTS:
             for name, effect in statements.Statement(event).find_effects(pending_subscribers):
                 yield name, (_NO_COLUMNS, envelope.TRUNCATE, None, None) if effect is Effect.TRUNCATES else effect
-        elif (name := tables.parse_table_name(table_map := table_maps[event[tables.TABLE_ID]])) in pending_subscribers:
-            try:
-                reader = tables.get_reader(table_map, tuple(pending_subscribers[name].subscription.period))
-                for before, after in reader.read_changes(event):
-                    if before is None:
-                        op = envelope.CREATE
-                    elif after is None:
-                        op = envelope.DELETE
-                    else:
-                        op = envelope.UPDATE
-                    yield name, (reader.table, op, before, after)
-            except RowError as error:
-                yield name, error
+        else:
+            table_map = table_maps[event[tables.TABLE_ID]]
+            name = tables.parse_table_name(table_map)
+            for child, cascade in cascades.get(name, ()):
+                if child in pending_subscribers and child not in reported and _may_cascade(cascade, table_map, event):
+                    reported.add(child)
+                    yield (
+                        child,
+                        RowError(f"a foreign key may have changed rows after a change of {name[1]}; {_RESTRICT}"),
+                    )
+            if name in pending_subscribers:
+                period = tuple(pending_subscribers[name].subscription.period)
+                yield from ((name, change) for change in _decode_rows(table_map, event, period))
+
+
+def _decode_rows(
+    table_map: bytes, event: bytes, period: tuple[str, ...]
+) -> Iterator[tuple[Table, str, Row | None, Row | None] | RowError]:
+    try:
+        reader = tables.get_reader(table_map, period)
+        for before, after in reader.read_changes(event):
+            if before is None:
+                op = envelope.CREATE
+            elif after is None:
+                op = envelope.DELETE
+            else:
+                op = envelope.UPDATE
+            yield reader.table, op, before, after
+    except RowError as error:
+        yield error
+
+
+def _may_cascade(cascade: Cascade, table_map: bytes, event: bytes) -> bool:
+    """Whether a row event of the table that `cascade` names can have changed rows through a foreign key."""
+    for change in _decode_rows(table_map, event, ("row_start", "row_end")):
+        if isinstance(change, RowError):
+            return True
+        _, _, before, after = change
+        if before is None:
+            return False
+        if cascade.on_delete if after is None else any(before.get(key) != after.get(key) for key in cascade.on_update):
+            return True
+    return False
