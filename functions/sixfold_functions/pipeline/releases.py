@@ -43,6 +43,7 @@ async def start(process: Process, work: Work) -> serverless.Release:
             is_default_name="ApplicationName" not in configuration,
             release_id=work.run,
             left_out=archive.left_out,
+            is_from_pipeline=True,
         )
     except AwsError as error:
         if error.code == "ServiceUnavailable":

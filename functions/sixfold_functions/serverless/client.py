@@ -147,12 +147,14 @@ async def start_release(
     is_default_name: bool = False,
     release_id: str = "",
     left_out: Sequence[str] = (),
+    is_from_pipeline: bool = False,
 ) -> Release:
     """Starts the release of a ZIP archive or an image as the application `name`, and returns its first state.
 
     `source` says where the code comes from. With `is_default_name`, an application from another source is not replaced.
     A repeated call with the same `release_id` starts nothing. A new application needs lambda:CreateFunction. Another one
     needs lambda:UpdateFunctionCode, and lambda:UpdateFunctionConfiguration for settings. A role needs iam:PassRole.
+    With `is_from_pipeline`, `options` replace all settings that a pipeline has set before.
     """
     process = call.process
     if release := await read_release(process, release_id):
@@ -164,6 +166,11 @@ async def start_release(
     assert catalog.controller or not isinstance(code, Image), "only a controller runs images"
     previous = catalog.get_alias(name, LIVE) if application else None
     live = catalog.get_version(name, previous.number) if previous else None
+    pipeline_settings = tuple(sorted(options.setting_names)) if is_from_pipeline else None
+    if is_from_pipeline and live:
+        options = options.add_removals(live)
+        if options.has_settings and not pipeline_settings:  # otherwise `check_release` has done this
+            await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
     async with _audit_rejection(call, name):
         if application and live and is_default_name and application.source != source:
             raise errors.UsageError(
@@ -194,7 +201,7 @@ async def start_release(
         is_of_pipeline = application is not None and application.source and not os.path.isabs(application.source)
         source = "" if is_of_pipeline and os.path.isabs(source) else source
         plan = Plan(release=release, candidate=draft, previous=previous, source=source)
-        return await _start(call, await _apply_options(call, plan, live, options))
+        return await _start(call, await _apply_options(call, plan, live, options, pipeline_settings))
 
 
 async def start_configuration(call: iam.ApiCall, name: str, options: Options) -> Release:
@@ -229,7 +236,13 @@ async def start_configuration(call: iam.ApiCall, name: str, options: Options) ->
         return await _start(call, plan)
 
 
-async def _apply_options(call: iam.ApiCall, plan: Plan, live: Version | None, options: Options) -> Plan:
+async def _apply_options(
+    call: iam.ApiCall,
+    plan: Plan,
+    live: Version | None,
+    options: Options,
+    pipeline_settings: tuple[str, ...] | None = None,
+) -> Plan:
     from sixfold_functions.serverless.release import settings  # slow
 
     if plan.candidate.code.image and options.has_settings:
@@ -237,7 +250,7 @@ async def _apply_options(call: iam.ApiCall, plan: Plan, live: Version | None, op
             "an image gets its memory, role, variables and secrets from its pod template; put them there, and run "
             "`sixfold release --image IMAGE --pod-template FILE`"
         )
-    candidate = await settings.apply(call, plan.candidate, options)
+    candidate = await settings.apply(call, plan.candidate, options, pipeline_settings)
     changed_settings = await settings.list_changes(call.process, live, candidate) if live else ()
     return replace(
         plan,

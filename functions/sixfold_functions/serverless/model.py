@@ -71,6 +71,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     variable_names: tuple[str, ...] = ()
     encrypted_variables: bytes = b""
     """The environment variables, encrypted by KMS."""
+    pipeline_settings: tuple[str, ...] = ()
+    """The settings that a pipeline has set, as in `Options.setting_names`. Its next release replaces all of them."""
     kms_key_arn: str = ""
     """The key of `encrypted_variables`; empty for the service's own key."""
     timeout_s: int = 3

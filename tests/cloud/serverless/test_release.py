@@ -253,7 +253,8 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
         status, summary = web.follow(web.push(systems.format_app("web", options), options, "web-pipeline"))
         assert (status, f"not authorized to perform: {action}" in summary) == ("Failed", True)
 
-    commit = web.push(systems.format_app("web", "one"), 'env: {SUFFIX: "-#{source.BranchName}"}', "web-pipeline")
+    settings = 'memory_mb: 400, env: {SUFFIX: "-#{source.BranchName}", TAKEN: a, KEY: b}'
+    commit = web.push(systems.format_app("web", "one"), settings, "web-pipeline")
     assert web.follow(commit) == (
         "Succeeded",
         "version 1 of web is live, but it was not tested, because no version was live",
@@ -266,9 +267,13 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
 
     project.write("by hand")
     sixfold.run_ok("pause", "web-count")
-    assert project.release("--name", "web")["untested"] == {"web-count": "a canary cannot test the paused web-count"}
+    by_hand = project.release("--name", "web", "--env", "TAKEN=c", "--env", "OWN=d", "--secret", "KEY=e")
+    assert by_hand["untested"] == {"web-count": "a canary cannot test the paused web-count"}
     status, summary = web.follow(web.push(systems.format_app("web", "three"), "canary: false", "web-pipeline"))
     assert (status, "the canary was turned off" in summary) == ("Succeeded", True)
+    description = project.describe()
+    assert description["releases"][0]["changed_settings"] == ["the memory from 400 to 512 MB", "the variable SUFFIX"]
+    assert description["versions"][0]["configuration"]["variable_names"] == ["OWN", "TAKEN"]
 
 
 @pytest.mark.integrity

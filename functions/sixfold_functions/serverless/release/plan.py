@@ -12,7 +12,7 @@ from sixfold import times
 from sixfold.errors import UsageError
 from sixfold_functions.iam.client import Caller
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
-from sixfold_functions.serverless.model import LIVE, Alias, Release, Version
+from sixfold_functions.serverless.model import LIVE, MEMORY_MB, Alias, Release, Version
 
 WORKFLOW = "serverless.release"
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -69,9 +69,25 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise UsageError(f"the variable {both[0][:100]} is both set and removed; choose one")
 
     @property
+    def setting_names(self) -> set[str]:
+        """The settings that are set or removed: `memory_mb`, `role`, and `env.NAME` for a variable or a secret."""
+        names = {f"env.{name}" for name in (*self.variables, *self.secrets, *self.unset_variables)}
+        return names | {name for name in ("memory_mb", "role") if getattr(self, name) is not None}
+
+    @property
     def has_settings(self) -> bool:
-        has_variables = bool(self.variables or self.secrets or self.unset_variables)
-        return self.memory_mb is not None or self.role is not None or has_variables
+        return bool(self.setting_names)
+
+    def add_removals(self, live: Version) -> Options:
+        """Returns a pipeline's options so that they also remove what it has set in `live` and no longer names."""
+        removed = set(live.configuration.pipeline_settings) - self.setting_names
+        variables = (name for name in live.configuration.variable_names if name not in live.secrets.names)
+        return msgspec.structs.replace(
+            self,
+            memory_mb=MEMORY_MB if "memory_mb" in removed else self.memory_mb,
+            role="" if "role" in removed else self.role,
+            unset_variables=tuple(name for name in variables if f"env.{name}" in removed),
+        )
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,10 +15,17 @@ from sixfold_functions.serverless.model import Secrets, Version
 from sixfold_functions.serverless.release.plan import Options
 
 
-async def apply(call: iam.ApiCall, version: Version, options: Options) -> Version:
-    """Returns `version` with the settings and secrets in `options`. Raises AwsError or UsageError."""
+async def apply(
+    call: iam.ApiCall, version: Version, options: Options, pipeline_settings: tuple[str, ...] | None
+) -> Version:
+    """Returns `version` with the settings and secrets in `options`. Raises AwsError or UsageError.
+
+    `pipeline_settings` is None for a change by hand. What that sets is no longer the pipeline's.
+    """
     process = call.process
-    configuration = version.configuration
+    if pipeline_settings is None:
+        pipeline_settings = tuple(sorted(set(version.configuration.pipeline_settings) - options.setting_names))
+    configuration = replace(version.configuration, pipeline_settings=pipeline_settings)
     secrets = version.secrets
     if hidden := sorted(options.variables.keys() & secrets.names):
         raise UsageError(f"{hidden[0]} is a secret of {version.application}; set it with --secret, or unset it first")
