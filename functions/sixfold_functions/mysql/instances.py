@@ -86,6 +86,8 @@ async def sync_zone(process: Process) -> None:
                 await volumes.delete_local_nodes(process, database.volume)
                 await _delete_files(process, database)
                 await delete_data(process, database)
+        elif not any(topics.get_database_directory(process.data_dir, database.name).glob("servers/*")):
+            await _delete_files(process, database)  # it has replaced another database, which has taken its servers
 
 
 async def claim_server_directory(process: Process, database: DatabaseDefined, server: str) -> Path:

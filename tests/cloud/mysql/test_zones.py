@@ -177,6 +177,27 @@ def test_commands_act_on_all_zones_and_one_that_was_away_catches_up(zones: Zones
 
 
 @pytest.mark.long
+def test_a_replacement_acts_on_all_zones_and_can_be_undone(zones: Zones) -> None:
+    home, second, third = zones
+    start_all(zones)
+    application = create(home)
+    application.insert(home, 1)
+    second.sixfold("mysql", "restore", "copy", "--from", "shop")
+    application.insert(home, 2)
+
+    assert run_json(third, "mysql", "replace", "shop", "--with", "copy")["kept"] == "shop-old"
+    application.insert(second, 3)
+    assert [application.query(zone, "SELECT id FROM orders ORDER BY id") for zone in zones] == [[1, 3]] * 3
+    assert list_files(zones, "mysql/copy") == ["", "", ""]
+
+    assert run_json(home, "mysql", "replace", "shop", "--with", "shop-old")["kept"] == "shop-old2"
+    assert application.query(third, "SELECT id FROM orders ORDER BY id") == [1, 2]
+    kept = Application(run_json(second, "mysql", "create", "shop-old2"))
+    assert kept.query(home, "SELECT id FROM orders ORDER BY id") == [1, 3]
+    assert not [path for zone in zones for path in zone.data_dir.glob("mysql/*/servers/*/discarded")]
+
+
+@pytest.mark.long
 def test_an_existing_database_stays_until_the_operator_moves_it(zones: Zones) -> None:
     home, second, _ = zones
     secret_file = home.environment.pop(variables.SECRET_FILE)
