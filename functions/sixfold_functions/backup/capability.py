@@ -11,7 +11,11 @@ capability = Capability(
     summary=_SUMMARY,
     needs=("volume",),
     extra="services",
-    stores=(Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),),
+    stores=(
+        Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),
+        Store("topic", "system.secret-changes", "on Kafka, one record for each file of a secret that has changed"),
+    ),
+    topics="sixfold_functions.shared.secret_changes:TOPICS",
     handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.routes:routes",
     commands="sixfold_functions.backup.cli:app",

@@ -307,6 +307,10 @@ async def restore(
     secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
+    if restored.withdrawn:
+        lines.append("These were withdrawn or changed later, and do not go back in time:")
+        lines += [f"  {withdrawal.state:8}  {withdrawal.name}" for withdrawal in restored.withdrawn]
+        lines.append("`sixfold doctor` names the secrets that you must set again.")
     lines += [f"warning: {warning}" for warning in restored.warnings]
     return Result(restored, _join_lines(lines))
 

@@ -19,7 +19,7 @@ from sixfold.bus import changes
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.backup import archive, journal, keys, pauses, settings, volumes
+from sixfold_functions.backup import access, archive, journal, keys, pauses, settings, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
@@ -36,6 +36,7 @@ _KEEP_TOPICS_WARNING = (
     "the topics are as they were, so run `sixfold doctor` after the start, which names what the files lack; volumes "
     "whose copies were lost must be restored by hand. See docs/operations/backup.md"
 )
+_DAMAGE_WARNING = "access that was withdrawn later may be back, so check it:"
 _KAFKA_WARNINGS = (
     (
         "functions may handle the events of the last moments again, also `exactly-once` ones; their repeated outputs "
@@ -89,6 +90,7 @@ class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     at: str
     at_ms: int
     volumes: list[volume_client.RestoredVolume]
+    withdrawn: list[access.Withdrawal]
     warnings: list[str]
 
 
@@ -238,6 +240,38 @@ def _iter_changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progre
     return later.append_to(_read_changes(backup, point, progress))
 
 
+def _iter_later_access(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[access.AccessState]:
+    """Yields the state of each generation that ends after the point of `plan`, the newest first. Adds warnings to it."""
+
+    def warn(problem: str) -> None:
+        if not any(warning.startswith(_DAMAGE_WARNING) for warning in plan.warnings):
+            plan.warnings.append(f"{_DAMAGE_WARNING} {problem}")
+
+    if backup.damage:
+        warn(backup.damage)
+    last = backup.archive.find_readable_point(backup.newest.sequence)
+    while last is not None and last.point.sequence > plan.point.sequence:
+        state = access.AccessState()
+        base = sequence = last.point.base
+        has_base = True
+        while has_base and sequence <= last.point.sequence:
+            try:
+                for point in backup.archive.read_points(sequence, last.point.sequence):
+                    progress(
+                        f"later changes of access: point {sequence - base + 1} of {last.point.sequence - base + 1}"
+                    )
+                    for change in backup.archive.read_changes(point):
+                        state.add(change)
+                    sequence += 1
+            except DamagedError as error:
+                warn(str(error))
+                has_base = sequence > base
+                sequence += 1
+        if has_base:
+            yield state
+        last = backup.archive.find_readable_point(base - 1, plan.point.sequence)
+
+
 def check_empty(data_dir: Path) -> None:
     """Raises UsageError unless `data_dir` is empty, or has only what an interrupted restore has left."""
     if (data_dir / system_file.RESTORING_FILE).exists() or not data_dir.exists():
@@ -283,7 +317,7 @@ async def restore(
     with _translate_errors(data_dir):
         check_empty(data_dir)
         if keeps_topics:
-            plan = _plan_for_files(backup, at_ms)
+            plan = _plan_for_files(backup, at_ms, bus_url)
         else:
             _check_bus(backup, bus_url)
             plan = await asyncio.to_thread(plan_restore, backup, at_ms)
@@ -297,11 +331,14 @@ async def restore(
         await asyncio.to_thread(_write_all, backup, plan, data_dir, import_url, restore_pause, clock, progress)
         url = (await asyncio.to_thread(volumes.enable_encryption, data_dir, backup.url, backup.root)).url
         restored = []
-        if keeps_topics:  # database servers need their snapshots before the backup service runs
-            await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
-        else:
-            async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True) as bus:
-                process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
+        async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True) as bus:
+            process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
+            if keeps_topics:
+                withdrawn = await access.delete_outdated_secrets(process, point.cut_ms)
+                # Database servers need their snapshots before the backup service runs.
+                await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
+            else:
+                withdrawn = await access.withdraw(process, _iter_later_access(backup, plan, progress), point.cut_ms)
                 restored = await volume_client.restore_volumes(
                     process,
                     url,
@@ -313,7 +350,9 @@ async def restore(
                     await restore_pause.end(bus)
         remove_mark(data_dir / system_file.RESTORING_FILE)
     at = times.format_time(point.at_ms)
-    return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
+    return RestoreResult(
+        url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, withdrawn=withdrawn, warnings=plan.warnings
+    )
 
 
 @contextlib.contextmanager
@@ -364,13 +403,17 @@ def _check_bus(backup: Backup, bus_url: str) -> None:
     )
 
 
-def _plan_for_files(backup: Backup, at_ms: int | None) -> RestorePlan:
+def _plan_for_files(backup: Backup, at_ms: int | None, bus_url: str) -> RestorePlan:
     if backup.newest.bus == _EMBEDDED:
         raise errors.UsageError(
             f"{backup.url}: the system's topics were in its data directory; leave out --keep-topics"
         )
     if at_ms is not None:
         raise errors.UsageError("topics that are kept cannot go back in time; leave out --to or --keep-topics")
+    if not buses.has_changelogs(bus_url):
+        raise errors.UsageError(
+            "--keep-topics asks the cluster which secrets of the backup are outdated; name it with --bus kafka://HOST:PORT"
+        )
     return RestorePlan(backup.newest, [], [*filter(None, [backup.damage]), _KEEP_TOPICS_WARNING])
 
 

@@ -18,6 +18,7 @@ from sixfold.process import Process
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.entries import ADDRESS_TAG, Instance
 from sixfold_functions.iam.client import disassociate_profile, replicate_agent_credentials
+from sixfold_functions.shared import secret_changes
 
 KIND = "agent"
 FLEET = "production"
@@ -90,7 +91,8 @@ async def register_agent(process: Process, agent: Principal) -> None:
 async def deregister(process: Process, instance: str) -> None:
     """Removes an instance from the catalog, with its profile and its credential. An unknown instance is no error."""
     await disassociate_profile(process, [instance])  # a later instance of this name must not get the role
-    credentials.revoke(process.data_dir, kind=KIND, name=instance)
+    if paths := credentials.revoke(process.data_dir, kind=KIND, name=instance):
+        await secret_changes.announce(process, *paths)
     await replicate_agent_credentials(process)
     if instance in (await catalog.read(process)).instances:
         await catalog.write(process, catalog.INSTANCES.delete(instance))

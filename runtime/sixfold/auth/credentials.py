@@ -77,11 +77,14 @@ def find(data_dir: Path, *, kind: str, name: str) -> Principal | None:
     return _to_principal(record) if record else None
 
 
-def revoke(data_dir: Path, *, kind: str, name: str) -> None:
-    """Deletes the credential of `name`, if there is one. The gateway no longer accepts it."""
-    if _KIND.fullmatch(kind) and _NAME.fullmatch(name):
-        for suffix in ("json", "token"):
-            (data_dir / DIRECTORY / f"{kind}-{name}.{suffix}").unlink(missing_ok=True)
+def revoke(data_dir: Path, *, kind: str, name: str) -> list[Path]:
+    """Deletes the credential of `name`, if there is one, so that the gateway rejects it. Returns its files' paths."""
+    if not (_KIND.fullmatch(kind) and _NAME.fullmatch(name)):
+        return []
+    paths = [data_dir / DIRECTORY / f"{kind}-{name}.{suffix}" for suffix in ("json", "token")]
+    for path in paths:
+        path.unlink(missing_ok=True)
+    return paths
 
 
 class _Record(msgspec.Struct, frozen=True):

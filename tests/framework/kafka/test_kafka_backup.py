@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka import TopicPartition as KafkaPartition
@@ -32,6 +33,8 @@ from sixfold.process import Process
 from sixfold.worker import pause
 from sixfold_functions.backup import keys, restore, volumes
 from sixfold_functions.backup.errors import BackupError
+from sixfold_functions.pipeline.api import secret_files
+from sixfold_functions.shared import secret_changes
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.volume.client import list_backup_urls
 
@@ -188,7 +191,9 @@ async def test_an_unfinished_restore_pauses_the_functions_and_its_repetition_del
         await restore_and_read()
     with pytest.raises(BackupError, match="--keep-topics"):
         await restore_and_read(bus_url=bus.url)
-    assert await restore_and_read(keeps_topics=True) == [b"backed up", b"only in the cluster"]
+    with pytest.raises(errors.UsageError, match="which secrets of the backup are outdated"):
+        await restore_and_read(keeps_topics=True)
+    assert await restore_and_read(keeps_topics=True, bus_url=bus.url) == [b"backed up", b"only in the cluster"]
     assert sorted(os.listdir(target)) == ["artifacts", "backup", "kms", "volume"]
     assert list_backup_urls(target)[-1] == f"{system.store.as_uri()}/volumes"
     await names.delete_all(cluster)
@@ -283,3 +288,22 @@ async def test_the_offsets_of_each_group_have_their_own_time_limit(
     order = [name for name, *_ in calls.mock_calls]
     assert order.count("fetch_committed_offsets") >= len(groups)
     assert ("fetch_committed_offsets", "fetch_committed_offsets") not in set(itertools.pairwise(order))
+
+
+@pytest.mark.integrity
+async def test_a_restore_of_the_files_alone_brings_back_no_replaced_secret(
+    system: System, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = msgspec.structs.replace(secret_changes.TOPIC, name=names("secret-changes"))
+    monkeypatch.setattr(secret_changes, "TOPIC", topic)
+    owners = ("kept", "replaced", "deleted")
+    for owner in owners:
+        await secret_files.write(system.process, owner, {"key": "old"})
+    await system.step()
+    await secret_files.write(system.process, "replaced", {"key": "new"})
+    await secret_files.write(system.process, "deleted", {})
+
+    target = await system.run_restore(keeps_topics=True, bus_url=system.bus.url)
+
+    restored = Process(name="test", data_dir=target, registry=REGISTRY)
+    assert [secret_files.read(restored, owner) for owner in owners] == [{"key": "old"}, {}, {}]

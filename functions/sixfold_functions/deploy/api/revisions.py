@@ -19,6 +19,7 @@ from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api.request import Request, to_json
 from sixfold_functions.deploy.entries import Application, Revision, RevisionLocation
 from sixfold_functions.deploy.revision import uploads
+from sixfold_functions.shared import secret_changes
 from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 
 REVISIONS_MAX = 1000
@@ -247,6 +248,8 @@ async def _delete_token(request: Request) -> Result:
     await request.commit()
     if request.parameters["tokenName"].lower() in sources.list_token_names(request.process.data_dir):
         sources.delete_token(request.process.data_dir, request.parameters["tokenName"])
+        path = sources.get_token_path(request.process.data_dir, request.parameters["tokenName"])
+        await secret_changes.announce(request.process, path)
     return request.parameters
 
 
@@ -258,6 +261,7 @@ async def put_token(request: Request, *, name: str, token: str) -> None:
     sources.check_token(request.process.data_dir, name, token)
     await request.commit()
     sources.store_token(request.process.data_dir, name, token)
+    await secret_changes.announce(request.process, sources.get_token_path(request.process.data_dir, name))
 
 
 OPERATIONS: Mapping[str, Operation[Request]] = {

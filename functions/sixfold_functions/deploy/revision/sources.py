@@ -345,7 +345,7 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
 
 def check_token(data_dir: Path, name: str, token: str) -> None:
     """Raises UsageError if a GitHub access token or its name is invalid."""
-    _get_token_path(data_dir, name)
+    get_token_path(data_dir, name)
     if not _TOKEN.fullmatch(token.strip()):
         raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
 
@@ -356,7 +356,7 @@ def store_token(data_dir: Path, name: str, token: str) -> None:
     Raises UsageError if the name or the token is invalid.
     """
     check_token(data_dir, name, token)
-    path = _get_token_path(data_dir, name)
+    path = get_token_path(data_dir, name)
     private_files.make_directory(path.parent.parent)
     private_files.make_directory(path.parent)
     TOKEN_FILE.write(path, token.strip(), wipe=True)
@@ -370,7 +370,7 @@ def list_token_names(data_dir: Path) -> list[str]:
 def delete_token(data_dir: Path, name: str) -> None:
     """Deletes the stored GitHub token `name`. Raises UsageError if there is none."""
     try:
-        _get_token_path(data_dir, name).unlink()
+        get_token_path(data_dir, name).unlink()
     except FileNotFoundError:
         raise UsageError(
             f"there is no token {name!r}; found {', '.join(list_token_names(data_dir)) or 'none'}"
@@ -379,7 +379,7 @@ def delete_token(data_dir: Path, name: str) -> None:
 
 def _find_token(data_dir: Path, repository: str) -> str:
     """Returns the stored GitHub token for `repository`, or else for its owner; empty if there is neither."""
-    paths = (_get_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
+    paths = (get_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
     return next(filter(None, map(TOKEN_FILE.read, paths)), "")
 
 
@@ -387,7 +387,8 @@ def _get_token_directory(data_dir: Path) -> Path:
     return data_dir / "deploy" / "github-tokens"
 
 
-def _get_token_path(data_dir: Path, name: str) -> Path:
+def get_token_path(data_dir: Path, name: str) -> Path:
+    """Returns the file of the GitHub token `name`. Raises UsageError for an invalid name."""
     if not _TOKEN_NAME.fullmatch(name):
         raise UsageError(f"the token's name is {name[:120]!r}; expected OWNER or OWNER/REPOSITORY, as on GitHub")
     return _get_token_directory(data_dir) / f"{name.lower().replace('/', '+')}.token"

@@ -13,6 +13,7 @@ from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
+from sixfold_functions.shared import secret_changes
 
 MASK = "****"
 """Replaces a secret in responses and topics. If a caller sends it back, the stored value is kept."""
@@ -42,8 +43,11 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
     if values:
         private_files.make_directory(path.parent)
         await asyncio.to_thread(SECRETS.write, path, dict(values))
-    else:
+    elif path.exists():
         path.unlink(missing_ok=True)
+    else:
+        return
+    await secret_changes.announce(process, path)
 
 
 def _open_key(process: Process) -> bytes:

@@ -24,6 +24,7 @@ from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.catalog import CONNECTIONS, Connection, Provider
+from sixfold_functions.shared import secret_changes
 
 URLS = {"github": "https://github.com", "bitbucket": "https://bitbucket.org"}
 _API_URLS = {"https://github.com": "https://api.github.com", "https://bitbucket.org": "https://api.bitbucket.org/2.0"}
@@ -160,6 +161,7 @@ async def connect(
         new_secrets = Secrets(token=token, webhook_secret=webhook_secret, addresses=(url, api_url))
         private_files.make_directory(file.parent)
         SECRETS.write(file, new_secrets, wipe=True)
+        await secret_changes.announce(process, file)
         replaced_id = pipeline_catalog[CONNECTIONS].get(name, connection).repository_id
         if replaced_id != connection.repository_id:
             _get_secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)
@@ -212,7 +214,9 @@ async def disconnect(process: Process, repository: str, *, on_allowed: Callable[
             raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections list` lists all")
         connection = pipeline_catalog[CONNECTIONS][repository]
         await on_allowed()
-        _get_secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
+        file = _get_secrets_path(process.data_dir, connection.repository_id)
+        file.unlink(missing_ok=True)
+        await secret_changes.announce(process, file)
         await catalog.write(process, CONNECTIONS.delete(repository))
     return connection
 

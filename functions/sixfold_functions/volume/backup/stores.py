@@ -85,11 +85,13 @@ class VolumeStore:
         if self._data_dir is None or not isinstance(self._store, object_store.DirectoryStore):
             return
         default_url, *configured_urls = settings.list_backup_urls(self._data_dir)
-        if self.url == default_url:
-            return
+        is_default = self.url == default_url
+        if is_default and not settings.get_default_directory(self._data_dir).exists():
+            return  # no mount point
         is_noted = self._read_note() is not None
         if self._read_key_id() is None:
-            if (is_noted or self.url in configured_urls) and not self._store.names():
+            is_known = is_noted or (self.url in configured_urls and not is_default)
+            if is_known and not self._store.names():
                 raise StoreError(
                     f"{self.url}: expected the backups of volumes, found nothing; mount it again. If they are lost, "
                     f"create the empty file {_KEY_ID} there"

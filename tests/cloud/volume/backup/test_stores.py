@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 from pathlib import Path
 
 import pytest
@@ -85,3 +86,15 @@ def test_no_new_process_writes_into_an_empty_mount_point(tmp_path: Path, place: 
     assert not list(mount.iterdir())
     mounted.replace(mount)
     assert VolumeStore(url, data_dir).create("a/2", b"record")
+
+
+def test_the_default_directory_is_created_again_only_if_it_is_no_mount_point(tmp_path: Path) -> None:
+    directory = settings.get_default_directory(tmp_path)
+    directory.mkdir()
+    VolumeStore(str(directory), tmp_path).create("a/1", b"record")
+    shutil.rmtree(directory)
+    directory.mkdir()
+    with pytest.raises(StoreError, match="mount it again"):
+        VolumeStore(str(directory), tmp_path).create("a/2", b"record")
+    directory.rmdir()
+    assert VolumeStore(str(directory), tmp_path).create("a/2", b"record")
