@@ -5,6 +5,7 @@ The exit code is 1 if a result exceeds its limit. The logs of the zones are then
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import os
@@ -17,6 +18,7 @@ from typing import Any
 
 import msgspec
 from tests.models.faults import cell
+from tests.support import seaweedfs
 from tests.support.zones import Zones, run_zones
 
 from bench.zones import clients
@@ -44,7 +46,7 @@ CUT_ORDER = ("a", "c", "b")
 """Server b usually follows server a, so two of these zones have the primary, and one does not."""
 
 
-def measure(zones: Zones) -> dict[str, Any]:
+def measure(zones: Zones, days: float) -> dict[str, Any]:
     log("setting up the zones and the clients")
     installation = Installation(zones)
     installation.start_zones()
@@ -54,6 +56,8 @@ def measure(zones: Zones) -> dict[str, Any]:
         developer = Developer(cloud)
         unprotected_s = time_pushes(developer)
         installation.start_backup()
+        log(f"storing the restore points of {days:g} days")
+        installation.add_history(days)
         protected_s = time_pushes(developer)
 
         log("creating the database")
@@ -86,6 +90,7 @@ def measure(zones: Zones) -> dict[str, Any]:
         "stale_primary_s": max(outage.stale_primary_s for outage in outages),
         "zone_return_s": max(outage.return_s for outage in outages),
         "commands": command_count,
+        "history_days": days,
         "outages": [round_values(msgspec.structs.asdict(outage)) for outage in outages],
         "cores": os.cpu_count(),
         "load": os.getloadavg()[1],
@@ -103,13 +108,18 @@ def round_values(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--days", type=float, default=7, help="days of restore points that the store already has")
+    days = parser.parse_args().days
+    if reason := seaweedfs.provide():
+        sys.exit(reason)
     if reason := cell.unavailable_reason():
         sys.exit(f"this benchmark needs root and network namespaces: {reason}")
     engine.find_programs()
     directory = Path(tempfile.mkdtemp(prefix="sixfold-zones-"))
     log(f"starting three brokers in {directory}")
-    with run_zones(directory) as zones:
-        results = measure(zones)
+    with run_zones(directory) as zones, zones.run_s3():
+        results = measure(zones, days)
     missed = [name for name, limit in LIMITS.items() if results[name] > limit]
     if not missed:
         shutil.rmtree(directory)

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import ssl
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
 from tests.support.zones import HOME, Machine, Zones
 
 from bench.zones.clients import Login
+from sixfold_functions.backup import archive
+from sixfold_functions.backup.service import DAY_MS
 from sixfold_functions.mysql.client import DatabaseStatus
 
 DATABASE = "shop"
+POINTS_PER_DAY = DAY_MS // archive.IDLE_MS
 UP = ("up", "--host", "0.0.0.0", "--detach")
 
 
@@ -37,7 +43,18 @@ class Installation:
             self._start(zone)
 
     def start_backup(self) -> None:
-        self._run(self._zones[HOME], "backup", "start", self._zones.shared_dir)
+        self._run(self._zones[HOME], "backup", "start", self._zones.store_url)
+
+    def add_history(self, days: float) -> None:
+        """Gives the backup the restore points of so many idle days. A takeover reads those of the last day."""
+        home = self._zones[HOME]
+        last_days = min(days, 1)
+        for part_days, options in ((days - last_days, ["--end-generation"]), (last_days, [])):
+            home.sixfold("stop", "backup")
+            program = (f"PYTHONPATH={os.pathsep.join(sys.path)}", sys.executable, "-m", "bench.zones.history")
+            command = home.command(*program, home.data_dir, str(int(part_days * POINTS_PER_DAY)), *options)
+            subprocess.run(command, env=home.environment, check=True)
+            home.sixfold("backup", "start", self._zones.store_url)
 
     def create_database(self) -> Login:
         created = json.loads(self._run(self._zones[HOME], "mysql", "create", DATABASE, "--json"))

@@ -1,4 +1,4 @@
-"""A running system for the tests of a module, and a bucket of S3."""
+"""A running system for the tests of a module, and buckets of S3."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import httpx
 import pytest
 import pytest_asyncio
 from tests.cloud.kms.local_system import System, run_kms
-from tests.support import buses
+from tests.conftest import missing
+from tests.support import buses, seaweedfs
 
 from sixfold.files import system_file
 
@@ -50,6 +51,22 @@ def bucket(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
         monkeypatch.setenv(key, value)
     httpx.put(f"{s3_url}/{name}", trust_env=False).raise_for_status()
     return name
+
+
+@pytest.fixture(scope="session")
+def seaweedfs_variables(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    if reason := seaweedfs.provide():
+        missing(reason)
+    with seaweedfs.run(tmp_path_factory.mktemp("seaweedfs") / "data") as variables:
+        yield variables
+
+
+@pytest.fixture
+def real_s3_url(seaweedfs_variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
+    """An empty place on a real S3 server, and what the environment must say to reach it."""
+    for key, value in seaweedfs_variables.items():
+        monkeypatch.setenv(key, value)
+    return f"s3://{seaweedfs.BUCKET}/{uuid.uuid4().hex}"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -23,7 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.models.faults.cell import ip
-from tests.support import brokers
+from tests.support import brokers, seaweedfs
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.tree import COMMAND_TIMEOUT_S
 
@@ -113,6 +113,8 @@ class Zones:
         self._zones = {name: Machine(name, number, directory) for number, name in enumerate(NAMES, 1)}
         self.outside = Machine("outside", len(NAMES) + 1, directory)
         self.shared_dir = directory / "shared"
+        self.store_url = self.shared_dir.as_uri()
+        """A place for the backup that all zones reach."""
         self._brokers = [self.outside] if has_one_broker else list(self)
         self.bus_url = "kafka://" + ",".join(f"{machine.address}:{_BROKER_PORT}" for machine in self._brokers)
         for zone in self:
@@ -149,6 +151,16 @@ class Zones:
     def kill(self) -> None:
         for machine in (*self, self.outside):
             machine.kill()
+
+    @contextlib.contextmanager
+    def run_s3(self) -> Iterator[None]:
+        """During the block, `store_url` is a bucket of an S3 server outside the zones. Call `seaweedfs.provide` first."""
+        outside = self.outside
+        with seaweedfs.run(outside.directory / "s3", outside.address, outside.command) as variables:
+            for zone in self:
+                zone.environment |= variables
+            self.store_url = f"s3://{seaweedfs.BUCKET}/sixfold"
+            yield
 
     def copy_secret(self, source: str, target: str) -> None:
         shutil.copy(self[source].secret_file, self[target].secret_file)

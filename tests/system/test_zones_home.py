@@ -10,11 +10,13 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from tests.conftest import missing
 from tests.models.faults import cell
+from tests.support import seaweedfs
 from tests.support.waiting import eventually_sync
 from tests.support.zones import Machine, Zones, run_zones
 
@@ -27,14 +29,21 @@ CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 WAIT_S = 120
 
 
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.long)])
+def store(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture
-def zones(tmp_path: Path) -> Iterator[Zones]:
+def zones(tmp_path: Path, store: str) -> Iterator[Zones]:
     if reason := cell.unavailable_reason():
+        missing(reason)
+    if store == "s3" and (reason := seaweedfs.provide()):
         missing(reason)
     passphrase = tmp_path / "passphrase"
     passphrase.touch(0o600)
     passphrase.write_text("the passphrase of a test")
-    with run_zones(tmp_path, has_one_broker=True) as zones:
+    with run_zones(tmp_path, has_one_broker=True) as zones, zones.run_s3() if store == "s3" else nullcontext():
         for zone in zones:
             zone.environment["SIXFOLD_KMS_PASSPHRASE_FILE"] = str(passphrase)
             root_key.create(zone.data_dir, passphrase=passphrase.read_text(), cost=CHEAP)
@@ -43,10 +52,10 @@ def zones(tmp_path: Path) -> Iterator[Zones]:
             zones.copy_secret("a", name)
         with ThreadPoolExecutor() as pool:
             list(pool.map(start, (zones["b"], zones["c"])))
-        zones["a"].sixfold("backup", "start", zones.shared_dir)
+        zones["a"].sixfold("backup", "start", zones.store_url)
 
         def know_store() -> bool:
-            return all(zones.shared_dir.as_uri() in list_backup_urls(zone.data_dir)[-1] for zone in zones)
+            return all(zones.store_url in list_backup_urls(zone.data_dir)[-1] for zone in zones)
 
         eventually_sync(know_store, "all zones know the store", WAIT_S)
         yield zones

@@ -38,8 +38,8 @@ from sixfold_functions.shared.root_key.file_format import KeySet
 
 IDLE_MS = 4000
 """Interval of restore points while nothing changes."""
-POINTS_AHEAD = 8
-"""Number of points that are read at the same time."""
+POINTS_AHEAD = 32
+"""Number of points that are read at the same time. A restore or a takeover reads those of up to a day, over 20,000."""
 DAMAGED_POINTS_MAX = 100
 HINT_EVERY_POINTS = 500
 """`system/recent` is written this often, so one request lists the later points."""

@@ -15,7 +15,7 @@ capability = Capability(
         Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),
         Store("topic", "system.secret-changes", "on Kafka, one record for each file of a secret that has changed"),
     ),
-    topics="sixfold_functions.shared.secret_changes:TOPICS",
+    topics="sixfold_functions.backup.topics:TOPICS",
     handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.routes:routes",
     commands="sixfold_functions.backup.cli:app",

@@ -14,7 +14,6 @@ from sixfold.process import Process
 
 TOPIC = TopicSpec(name="system.secret-changes", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 """The key is the path in the data directory, and the value the time in Unix milliseconds."""
-TOPICS = (TOPIC,)
 
 
 async def announce(process: Process, *paths: Path) -> None:

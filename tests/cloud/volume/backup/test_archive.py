@@ -9,6 +9,7 @@ import os
 import shutil
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -31,9 +32,10 @@ from sixfold_functions.volume.backup import archive, chain, object_format, resto
 
 IDLE_MS = START_MS + 600_000
 """A time at which the first objects of a backup are old enough to be merged."""
+SEAWEEDFS = pytest.param("seaweedfs", marks=[pytest.mark.slow, pytest.mark.long])
 
 
-@pytest.fixture(params=["memory", "obstore", "directory", pytest.param("s3", marks=pytest.mark.slow)])
+@pytest.fixture(params=["memory", "obstore", "directory", pytest.param("s3", marks=pytest.mark.slow), SEAWEEDFS])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> object_store.Store:
     """A store of each kind."""
     match request.param:
@@ -43,6 +45,8 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> object_store.Store:
             return object_store.open_store("memory:///")
         case "directory":
             return object_store.open_store(str(tmp_path / "backups"))
+        case "seaweedfs":
+            return object_store.open_store(request.getfixturevalue("real_s3_url"))
     return object_store.open_store(f"s3://{request.getfixturevalue('bucket')}/sixfold")
 
 
@@ -67,6 +71,15 @@ def test_objects_are_listed_by_directory_in_order(store: object_store.Store) -> 
     assert [item.name for item in store.names()] == ["a/1", "b/1", "b/2", "bb/1"]
     assert store.names("c") == []
     assert store.names("b", after="b/1") == [ObjectInfo("b/2", 4)]
+
+
+@pytest.mark.parametrize("store", ["directory", SEAWEEDFS], indirect=True)
+def test_one_of_several_concurrent_writers_creates_an_object(store: object_store.Store) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        for name in map(str, range(20)):
+            contents = [b"writer %d" % number for number in range(8)]
+            results = pool.map(functools.partial(store.create, name), contents)
+            assert list(itertools.compress(contents, results)) == [store.read(name)]
 
 
 def test_directory_store_skips_temporary_files_and_reports_failures(tmp_path: Path) -> None:
