@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 
 from bench.deploy.system import running
-from bench.git import crashes, delivery, gitea, ratios, sides
+from bench.git import crashes, delivery, gitea, ratios, refs, sides
 from bench.runtime import scale
 from bench.volume.bars import Bar, print_beside_bars
 
@@ -22,6 +22,7 @@ BARS = {
     "builds_30_vs_gitea": Bar("<=", 0.1),
     "end_to_end_per_min": Bar(">=", 95),
     "push_to_first_command_p99_ms": Bar("<=", 200),
+    "ref_cpu_10x_vs_1x": Bar("<=", 1.5),
     **dict.fromkeys(crashes.FAULTS, Bar("<=", 0)),
 }
 JOBS = 8
@@ -62,6 +63,9 @@ async def main() -> int:
     if size.wants("end_to_end_per_min", "push_to_first_command_p99_ms"):
         async with running() as system, sides.ours(system) as own:
             add_results(await delivery.measure(own, scaled(30), scaled(100)))
+    if size.wants("new_refs_cpu_s", "moved_refs_cpu_s", "ref_cpu_10x_vs_1x"):
+        async with running() as system, sides.ours(system) as own:
+            add_results(await refs.measure(own, scaled(1000), is_tenfold=size.wants("ref_cpu_10x_vs_1x")))
     if size.wants("kills", *crashes.FAULTS):
         async with running() as system, sides.ours(system) as own:
             add_results(await crashes.measure(own, scaled(50), seed=1))

@@ -18,6 +18,8 @@ from sixfold_functions.git.review import tracking
 )
 async def fire(push: GitPushed, ctx: Context) -> None:
     """Delivers a change of a ref to the topics and functions of its repository's triggers."""
+    if push.is_bulk:
+        return
     settings = (await catalog.STORE.read(ctx.process)).get_repository(push.repository_id)
     bus = ctx.process.require_bus()
     for trigger in settings.triggers:
@@ -45,6 +47,6 @@ async def track(event: GitPushed | GitCatalogChanged, ctx: Context) -> None:
         ctx.emit(*tracking.derive_events(event))
     elif event.ref.startswith("refs/heads/"):
         try:
-            await tracking.follow_push(ctx.process, event)
+            await tracking.follow_push(ctx.process, event, client.get_catalog_age_s_max(event, ctx))
         except client.RepositoryNotFoundError:
             ctx.log.info("the repository was deleted or renamed after the push", action="git.pull_requests.skipped")

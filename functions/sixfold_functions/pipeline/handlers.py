@@ -33,7 +33,18 @@ from sixfold_events.types.pipeline import (
 from sixfold_events.types.serverless import ReleaseRequested, ServerlessCatalogChanged
 from sixfold_events.unique_ids import PipelineId, to_pipeline_id, to_repository_id
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import cancellation, checks, client, model, names, permission, requests, tasks, triggers
+from sixfold_functions.pipeline import (
+    bulk_refs,
+    cancellation,
+    checks,
+    client,
+    model,
+    names,
+    permission,
+    requests,
+    tasks,
+    triggers,
+)
 from sixfold_functions.pipeline.api import invocation
 from sixfold_functions.pipeline.build import buildspec, runner
 from sixfold_functions.pipeline.connections import connection, mirroring
@@ -63,6 +74,8 @@ async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx
     renames or deletes the pipeline of a repository that was renamed or deleted.
     """
     if not isinstance(change, GitCatalogChanged):
+        if await bulk_refs.has_no_effect(change, ctx):
+            return
         event_id = ctx.attributes.id or ctx.event_id
         starts = await triggers.match_triggers(ctx.process, change, event_id)
         ctx.emit(*await cancellation.build_requests(ctx.process, change, event_id), *starts)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import json
 import random
+from unittest.mock import Mock
 
+import msgspec
+import pytest
 from tests.cloud.pipeline.cloud import action, stage
 from tests.cloud.pipeline.local_system import World
 
 from sixfold.clock import SystemClock
 from sixfold_events.types.git import GitPushed
-from sixfold_events.types.pipeline import PipelineDefined
+from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.git import bulk_push, triggers
 from sixfold_functions.git.catalog import Trigger
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.reflog import NO_COMMIT, RefUpdate
+from sixfold_functions.git.storage.object_reader import ObjectReader
 from sixfold_functions.pipeline import client
 
 PIPELINE = """
@@ -42,6 +46,31 @@ async def test_a_moved_repository_starts_only_its_default_branch(world: World) -
     pushes = await world.harness.emitted(GitPushed)
     assert [event.ref for event in pushes if triggers.is_fired(trigger, event)] == ["refs/heads/master"]
     assert len(pushes) == 9
+
+
+async def test_many_refs_are_read_only_if_there_can_be_a_pipeline(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reads = Mock(wraps=ObjectReader.open)
+    monkeypatch.setattr(ObjectReader, "open", reads)
+    names = [f"HEAD:refs/heads/topic-{number}" for number in range(5)]
+    await push(world, "main")
+    reads.reset_mock()
+    for text in ("new", "moved"):
+        await world.git.commit(world.directory, "file", text)
+        assert (await push(world, *names), reads.call_count) == ([], 0)
+
+
+async def test_a_moved_ref_is_read_if_its_pipeline_may_be_on_the_way(world: World) -> None:
+    """The bulk push is handled first, as if the catalog did not have the pipeline of an earlier push yet."""
+    await push(world, "main")
+    [pushed] = await world.harness.emitted(GitPushed)
+    commit = await world.git.commit(world.directory, "pipeline.yaml", PIPELINE)
+    await world.git("push", "--quiet", "origin", "main", cwd=world.directory)
+    moved = msgspec.structs.replace(pushed, old=pushed.new, new=commit, is_bulk=True)
+    await world.harness.publish(moved)
+    await world.harness.until_idle()
+    assert [request.may_replace for request in await world.harness.emitted(PipelineTriggered)] == [True]
 
 
 async def test_a_pipeline_of_the_api_starts_for_a_few_tags_but_not_for_many(world: World) -> None:

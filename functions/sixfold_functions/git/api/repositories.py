@@ -15,6 +15,7 @@ from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import InvocationTarget
 from sixfold.publisher import Publisher
+from sixfold.tls import settings as tls_settings
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import to_pipeline_id
 from sixfold_functions.aws_lambda.api import INVOKE_ACTION, find_target
@@ -102,6 +103,7 @@ async def _create(request: CodeCommitRequest) -> Result:
     _check_new_name(request, name)
     if len(await asyncio.to_thread(request.repositories.names)) >= REPOSITORIES_MAX:
         raise AwsError("RepositoryLimitExceededException", f"The limit is {REPOSITORIES_MAX}; delete a repository")
+    tls_settings.get_public_url()  # the response needs it, so an invalid one is rejected before the change
     await request.record()
     try:
         path = await request.repositories.create(

@@ -11,9 +11,17 @@ from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 
 
-async def follow_push(process: Process, push: GitPushed) -> None:
-    """Updates the open pull requests whose source or destination is the pushed branch."""
+async def follow_push(process: Process, push: GitPushed, age_s_max: float) -> None:
+    """Updates the open pull requests from or into the pushed branch. `age_s_max` is for the catalog that lists them."""
     await recovery.ensure_compared(process)
+    git_catalog = await catalog.STORE.read(process, age_s_max=age_s_max)
+    pull_ids = [
+        entry.id
+        for entry in pull_requests.iter_for_repository(git_catalog, push.repository_id)
+        if entry.is_open and push.ref in (entry.source_ref, entry.destination_ref)
+    ]
+    if not pull_ids:
+        return
     repositories = client.GitRepositories(process.data_dir)
     name = repositories.find_name(push.repository_id, push.repository)
     if not name:
@@ -27,12 +35,6 @@ async def follow_push(process: Process, push: GitPushed) -> None:
         await pull_requests.follow(repositories, pull, round(process.clock.now(), 3))
         return pull if pull.new_events else None
 
-    git_catalog = await catalog.STORE.read(process)
-    pull_ids = [
-        entry.id
-        for entry in pull_requests.iter_for_repository(git_catalog, repositories.get_id(name))
-        if entry.is_open and push.ref in (entry.source_ref, entry.destination_ref)
-    ]
     for number in pull_ids:
         if await follow_pull(git_catalog, number):  # check without the lock first, because most are unchanged
             async with catalog.STORE.lock(process) as locked_catalog:
