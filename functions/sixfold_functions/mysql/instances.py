@@ -97,10 +97,12 @@ async def claim_server_directory(process: Process, database: DatabaseDefined, se
     """
     root = topics.get_database_directory(process.data_dir, "")
     directory = root / database.name / "servers" / server
+    marker = directory / "volume"
+    if SERVER_VOLUME.read(marker) == database.volume:
+        return directory  # without a write, because a server with a full disk must start to report that
     async with FileLock(process.data_dir / "mysql.servers.lock").hold(
         process.clock, activity="moving a server's files"
     ):
-        marker = directory / "volume"
         volume = SERVER_VOLUME.read(marker) or database.secrets_volume or database.volume
         if volume != database.volume and directory.exists():
             SERVER_VOLUME.write(marker, volume)
