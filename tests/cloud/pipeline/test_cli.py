@@ -128,7 +128,8 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
 
 @pytest.mark.slow
 def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold: Sixfold, tmp_path: Path) -> None:
-    push(sixfold, tmp_path, "site", RELEASE.replace("matrix: {N: [1, 2]}, ", ""), "-o", "ci.skip")
+    passing = RELEASE.replace("matrix: {N: [1, 2]}, ", "").replace("reports: [report.xml], ", "")
+    push(sixfold, tmp_path, "site", passing, "-o", "ci.skip")
     eventually_sync(
         lambda: (
             "the push had the option ci.skip"
