@@ -195,6 +195,12 @@ def format_platform_warning(capabilities: Iterable[Capability]) -> str:
     return f"only Linux can run {', '.join(names)}; to use them, run Sixfold on Linux, or in its container image"
 
 
+def list_security_warnings(capabilities: Iterable[Capability]) -> list[str]:
+    """Returns the `security_warning` of each capability that has one on this machine."""
+    warnings = (resolve(capability.security_warning)() for capability in capabilities if capability.security_warning)
+    return list(filter(None, warnings))
+
+
 @functools.cache
 def discover() -> tuple[Capability, ...]:
     """All declared capabilities, sorted by name, including those whose extra is not installed.

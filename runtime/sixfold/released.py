@@ -112,11 +112,6 @@ def load_type(applications: Sequence[Application], name: str) -> type[Event]:
     return classes[0]
 
 
-def is_stored(cls: type[Event]) -> bool:
-    """Whether `cls` is a result of `load_type`."""
-    return cls.__module__ == STORED_MODULE
-
-
 def list_type_names(applications: Sequence[Application], topic: str | None = None) -> list[str]:
     """Returns the names of the event types of `applications`, or only of those on `topic`."""
     types = (stored for application in applications for stored in application.types)

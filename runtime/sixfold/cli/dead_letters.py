@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
+from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
 import msgspec
@@ -96,7 +97,15 @@ async def redrive(
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
     offsets = _select_offsets(function, numbers, include_all=include_all)
-    result = await _redrive(ctx, function, offsets, rate=rate, redrives_max=redrives_max, out_of_order=out_of_order)
+    async with _open_letters(ctx, function, offsets, needs_topics=True) as letters:
+        with Wait(f"redriving to {function}") as wait:
+            result = await letters.redrive(
+                offsets,
+                rate_per_s=rate,
+                redrives_max=redrives_max,
+                progress=lambda count: wait.count(count, unit="sent"),
+                out_of_order=out_of_order,
+            )
     data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
     data["incomplete"] = result.incomplete
     text = f"dead letters sent back to {function}: {len(result.sent)}"
@@ -132,7 +141,8 @@ async def delete(
     Example:  sixfold dlq delete pipeline.source 3 4
     """
     offsets = _select_offsets(function, numbers, include_all=include_all)
-    dropped = await _drop(ctx, function, offsets)
+    async with _open_letters(ctx, function, offsets) as letters:
+        dropped = await letters.drop(offsets)
     return Result({"function": function, "dropped": dropped}, f"dead letters discarded: {len(dropped)}")
 
 
@@ -140,29 +150,6 @@ def _select_offsets(function: str, offsets: list[int] | None, *, include_all: bo
     if include_all == bool(offsets):
         raise UsageError(f"expected either numbers of dead letters or --all; `sixfold dlq list {function}` lists them")
     return None if include_all else set(offsets or ())
-
-
-async def _redrive(
-    ctx: typer.Context, name: str, offsets: set[int] | None, *, rate: float, redrives_max: int, out_of_order: bool
-) -> dead_letters.RedriveResult:
-    async with contextlib.AsyncExitStack() as stack:
-        process = await stack.enter_async_context(base.process(ctx))
-        function = await _find_function(ctx, process, name)
-        is_mapping = function.dead_letter_topic.startswith(MAPPING_TOPIC_PREFIX)
-        is_loaded = name in base.get_catalog(ctx).functions
-        if not is_loaded and not is_mapping:
-            function = await _add_reported_topics(process, function)
-        dead_letter_queue = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
-        letters = await stack.enter_async_context(dead_letter_queue)
-        await _check_offsets(letters, name, offsets)
-        with Wait(f"redriving to {name}") as wait:
-            return await letters.redrive(
-                offsets,
-                rate_per_s=rate,
-                redrives_max=redrives_max,
-                progress=lambda count: wait.count(count, unit="sent"),
-                out_of_order=out_of_order,
-            )
 
 
 async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> AnyFunction:
@@ -179,14 +166,6 @@ async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> An
             f"--app, as in `sixfold --app FILE dlq redrive {name} --all`"
         )
     return dead_letters.create_placeholder(name, tuple(reports[-1].topics), placeholder.dead_letter_topic)
-
-
-async def _drop(ctx: typer.Context, name: str, offsets: set[int] | None) -> list[int]:
-    async with base.process(ctx) as process:
-        function = await _find_function(ctx, process, name)
-        async with dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock) as letters:
-            await _check_offsets(letters, name, offsets)
-            return await letters.drop(offsets)
 
 
 async def _find_function(ctx: typer.Context, process: Process, name: str) -> AnyFunction:
@@ -207,12 +186,21 @@ async def _find_function(ctx: typer.Context, process: Process, name: str) -> Any
     return catalog.function(name)
 
 
-async def _check_offsets(letters: dead_letters.DeadLetters, name: str, offsets: set[int] | None) -> None:
-    """Raises UsageError unless each of `offsets` is the offset of an unhandled dead letter of the function `name`."""
-    if offsets:
-        missing = sorted(offsets - {stored_letter.number async for stored_letter in letters.iter_letters()})
-        if missing:
-            raise UsageError(f"{name} has no unhandled dead letter {missing[0]}; `sixfold dlq list {name}` lists them")
+@contextlib.asynccontextmanager
+async def _open_letters(
+    ctx: typer.Context, name: str, offsets: set[int] | None, *, needs_topics: bool = False
+) -> AsyncIterator[dead_letters.DeadLetters]:
+    """Opens the dead letters of the function `name`. Raises UsageError unless each of `offsets` is an unhandled one."""
+    async with base.process(ctx) as process:
+        function = await _find_function(ctx, process, name)
+        is_mapping = function.dead_letter_topic.startswith(MAPPING_TOPIC_PREFIX)
+        if needs_topics and name not in base.get_catalog(ctx).functions and not is_mapping:
+            function = await _add_reported_topics(process, function)
+        async with dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock) as letters:
+            if offsets and (missing := offsets - {listed.number async for listed in letters.iter_letters()}):
+                advice = f"`sixfold dlq list {name}` lists them"
+                raise UsageError(f"{name} has no unhandled dead letter {min(missing)}; {advice}")
+            yield letters
 
 
 async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_json: bool) -> None:

@@ -259,11 +259,8 @@ def _check_platform(catalog: Catalog) -> Iterator[Problem]:
 def _check_sandbox(catalog: Catalog) -> Iterator[Problem]:
     if not platform.has_procfs():
         raise _SkippedError("only Linux runs builds and deployment scripts")
-    for installed_capability in catalog.capabilities:
-        if installed_capability.security_warning and (
-            text := capability.resolve(installed_capability.security_warning)()
-        ):
-            yield Problem.from_error(text, is_warning=True)
+    for text in capability.list_security_warnings(catalog.capabilities):
+        yield Problem.from_error(text, is_warning=True)
 
 
 class _SystemChecks:

@@ -175,18 +175,10 @@ def asyncapi(
     if check is None:
         sys.stdout.write(_to_yaml(document) if as_yaml else json.dumps(document, indent=2) + "\n")
         return
-    difference = list(
-        difflib.unified_diff(
-            _to_yaml(_read_document(check)).splitlines(),
-            _to_yaml(document).splitlines(),
-            str(check),
-            "now",
-            lineterm="",
-        )
-    )
-    for line in difference:
-        sys.stdout.write(line + "\n")
-    if difference:
+    stored_lines = _to_yaml(_read_document(check)).splitlines(keepends=True)
+    lines = _to_yaml(document).splitlines(keepends=True)
+    if stored_lines != lines:
+        sys.stdout.writelines(difflib.unified_diff(stored_lines, lines, str(check), "now"))
         raise typer.Exit(1)
 
 

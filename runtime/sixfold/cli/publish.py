@@ -11,8 +11,7 @@ import os
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from types import TracebackType
-from typing import Annotated, Any, Self
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -128,10 +127,9 @@ async def _publish_missing(ctx: typer.Context, file: str, *, as_json: bool) -> N
         return output_files.decode_record(line)
 
     chunks = _read_records(file, _read_json, decode)
-    ahead: list[RecordChunk] = [await anext(chunks, [])]
+    first: RecordChunk = await anext(chunks, [])
     async with base.process(ctx, ()) as process:
-        with _PublishTracker(as_json=as_json) as tracker:
-            await _store(process, ahead, chunks, tracker)
+        await _store(process.require_bus(), first, chunks, as_json=as_json)
 
 
 async def _read_records(file: str, read: Reader, encode: Encoder) -> AsyncIterator[RecordChunk]:
@@ -203,8 +201,7 @@ async def _publish_raw(
             chunks = _repeat(await build_record(None if data is None else data.encode(errors="surrogateescape")), count)
         else:
             chunks = _read_records(file, _read_binary if is_binary else _read_plain, build_record)
-        with _PublishTracker(as_json=as_json) as tracker:
-            await _store(process, [await anext(chunks, [])], chunks, tracker)
+        await _store(process.require_bus(), await anext(chunks, []), chunks, as_json=as_json)
 
 
 async def _publish(
@@ -221,7 +218,7 @@ async def _publish(
     catalog = base.get_catalog(ctx)
     cls = await _find_class(ctx, event_type)
     spec = catalog.topic(cls.__event__.topic)
-    if released.is_stored(cls):
+    if released.is_rebuilt(cls):
         async with base.process(ctx, ()) as reader:
             spec = await released.fetch_topic(reader, cls)
     async with contextlib.AsyncExitStack() as stack:
@@ -242,17 +239,14 @@ async def _publish(
             chunks = _read_records(file, _read_json, encoder.encode_json)
         # All events, unless the input is very long. They are checked before the bus is opened, unless fields must be
         # encrypted.
-        ahead: list[RecordChunk] = [await anext(chunks, [])]
-        process = encoder.process
-        if process is None:
-            process = await stack.enter_async_context(base.process(ctx))
+        first: RecordChunk = await anext(chunks, [])
+        process = encoder.process or await stack.enter_async_context(base.process(ctx))
         if spec is not None and spec.name not in await process.require_bus().topics([spec.name]):
             await process.require_bus().create_topics([spec])
         if schema_prefix is not None:
             process.registry.set_schema_prefix(cls, schema_prefix)
         await resolver.get_schema_prefix(process, cls)  # makes the schema known to readers
-        with _PublishTracker(as_json=as_json) as tracker:
-            await _store(process, ahead, chunks, tracker)
+        await _store(process.require_bus(), first, chunks, as_json=as_json)
 
 
 async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
@@ -316,17 +310,14 @@ def _copy_with_new_id(record: bus.NewRecord) -> bus.NewRecord:
 
 
 class _PublishTracker:
-    """Prints the partition and offset of each published event.
+    """Prints each published event with `rows`. Without that printer, it keeps the first ones for `render`."""
 
-    For many events it prints only a summary, unless `as_json` is set.
-    """
-
-    def __init__(self, *, as_json: bool) -> None:
+    def __init__(self, rows: output.JsonArrayPrinter | None) -> None:
         self.count = 0
         self.last_line = 0
         self._first: list[dict[str, Any]] = []
         self._partitions: set[tuple[str, int]] = set()
-        self._rows = output.JsonArrayPrinter() if as_json else None
+        self._rows = rows
 
     def add(self, batch: Sequence[tuple[int, bus.NewRecord]], positions: Sequence[bus.Position]) -> None:
         """Reports that the records of `batch` are stored at `positions`."""
@@ -340,24 +331,13 @@ class _PublishTracker:
         self.count += len(batch)
         self.last_line = batch[-1][0]
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._rows is not None:
-            self._rows.__exit__(kind, error, trace)
-        elif error is None:
-            output.print_view(self._render())
-
     def describe_progress(self) -> str:
         """Returns a text for error messages that says which input lines were already published."""
         if not self.count:
             return "nothing was published"
         return f"lines up to {self.last_line} were published ({self.count:,} events)"
 
-    def _render(self) -> Table | str:
+    def render(self) -> Table | str:
         if self.count > PRINTED_EVENTS_MAX:
             topic = escape(self._first[0]["topic"])
             return f"published {self.count:,} events to {len(self._partitions)} partitions of {topic}"
@@ -366,17 +346,14 @@ class _PublishTracker:
         return table(self._first, {"Position": "{topic}:{partition}:{offset}".format_map, "Event id": "id"})
 
 
-async def _store(
-    process: Process, ahead: list[RecordChunk], chunks: AsyncIterator[RecordChunk], tracker: _PublishTracker
-) -> None:
-    """Publishes all input records, part by part, and notes the stored records in `tracker`.
-
-    `ahead` holds the first part, and `chunks` yields the rest. An error's message says which input lines were stored.
-    """
-    event_bus = process.require_bus()
-    total = len(ahead[0])
-    with Wait(f"publishing to {event_bus.url}", lambda: f"{tracker.count:,} of {total:,} events are stored"):
-        while chunk := ahead.pop():
+async def _store(event_bus: bus.Bus, chunk: RecordChunk, rest: AsyncIterator[RecordChunk], *, as_json: bool) -> None:
+    """Publishes `chunk` and then the parts in `rest`. An error's message says which input lines were stored."""
+    total = len(chunk)
+    rows = output.JsonArrayPrinter() if as_json else None
+    tracker = _PublishTracker(rows)
+    wait = Wait(f"publishing to {event_bus.url}", lambda: f"{tracker.count:,} of {total:,} events are stored")
+    with rows or contextlib.nullcontext(), wait:
+        while chunk:
             for batch in itertools.batched(chunk, BATCH_SIZE, strict=False):
                 try:
                     positions = await event_bus.publish([record for _, record in batch])
@@ -385,10 +362,12 @@ async def _store(
                 tracker.add(batch, positions)
             chunk.clear()  # before the next part is read, so that only one is in memory
             try:
-                ahead.append(await anext(chunks, []))
+                chunk = await anext(rest, [])
             except UsageError as error:
                 raise InputError(f"{error}; {tracker.describe_progress()}, the rest was not") from error
-            total += len(ahead[0])
+            total += len(chunk)
+    if not as_json:
+        output.print_view(tracker.render())
 
 
 def _describe_failure(tracker: _PublishTracker, batch: Sequence[tuple[int, bus.NewRecord]], error: bus.BusError) -> str:

@@ -158,31 +158,23 @@ async def replay(
     if update and expect is None:
         raise UsageError("--update needs --expect, the file to write")
     with Wait("replaying the recorded events", is_endless=True):  # no spinner: the handler may start a debugger
-        differences, report = await _replay(ctx, file, name, expect, update=update)
-    view = Group(_format_summary(report), *format_differences(differences))
-    return Result(report, view, exit_code=1 if differences else 0)
-
-
-async def _replay(
-    ctx: typer.Context, file: Path, name: str, expect: Path | None, *, update: bool
-) -> tuple[list[local_replay.Difference], dict[str, Any]]:
-    function = invoke.resolve_function(ctx, name)
-    recorded = recording.read(file)
-    invoke.print_resources_note(function)
-    registry = load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
-    async with contextlib.AsyncExitStack() as stack:
-        keys = None
-        if encryption.has_encrypted_fields(function.on):
-            keys = await encryption.open_keys(await stack.enter_async_context(base.process(ctx)))
-        result = await local_replay.replay(recorded, function, registry, keys=keys)
-    compared = len(result.outcomes)
-    differences: list[local_replay.Difference] = []
-    if update and expect is not None:
-        local_replay.write(expect, local_replay.to_expectation(function.name, result))
-    elif expect is not None:
-        differences = local_replay.compare_with_expected(local_replay.read(expect), result)
-    else:
-        differences, compared = local_replay.compare_with_recorded(recorded, result, registry)
+        function = invoke.resolve_function(ctx, name)
+        recorded = recording.read(file)
+        invoke.print_resources_note(function)
+        registry = load_catalog([function, *base.get_catalog(ctx).user_functions]).registry
+        async with contextlib.AsyncExitStack() as stack:
+            keys = None
+            if encryption.has_encrypted_fields(function.on):
+                keys = await encryption.open_keys(await stack.enter_async_context(base.process(ctx)))
+            result = await local_replay.replay(recorded, function, registry, keys=keys)
+        compared = len(result.outcomes)
+        differences: list[local_replay.Difference] = []
+        if expect is None:
+            differences, compared = local_replay.compare_with_recorded(recorded, result, registry)
+        elif update:
+            local_replay.write(expect, local_replay.to_expectation(function.name, result))
+        else:
+            differences = local_replay.compare_with_expected(local_replay.read(expect), result)
     report = {
         "function": function.name,
         "records": len(result.outcomes),
@@ -191,7 +183,8 @@ async def _replay(
         "notes": result.notes,
         "differences": differences,
     }
-    return differences, report
+    view = Group(_format_summary(report), *format_differences(differences))
+    return Result(report, view, exit_code=1 if differences else 0)
 
 
 def _format_summary(report: dict[str, Any]) -> Text:

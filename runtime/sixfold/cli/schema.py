@@ -240,9 +240,8 @@ async def _resolve_pair(
     if new is None:
         name, at, _ = old.partition("@")
         cls = catalog.event(name)
-        return _load_local(catalog, old, schemas_dir) if at else _load_previous(cls, schemas_dir), _NamedSchema(
-            name, avro.build_schema(cls), cls, field_rules.describe(cls)
-        )
+        before = _load_local(catalog, old, schemas_dir) if at else _load_previous(cls, schemas_dir)
+        return before, _NamedSchema(name, avro.build_schema(cls), cls, field_rules.describe(cls))
     schemas = []
     for reference in (old, new):
         if reference.startswith(_REGISTRY):

@@ -442,14 +442,9 @@ def _print_warnings(settings: plan.Settings) -> None:
     capabilities = load_catalog(only=settings.only).capabilities
     if warning := capability.format_platform_warning(capabilities):
         output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)
-        capabilities = tuple(
-            installed_capability for installed_capability in capabilities if not installed_capability.needs_linux
-        )
-    for installed_capability in capabilities:
-        if installed_capability.security_warning and (
-            message := capability.resolve(installed_capability.security_warning)()
-        ):
-            output.errors.print(f"[yellow]Not protected[/yellow]: {escape(message)}", soft_wrap=True, highlight=False)
+        capabilities = tuple(provider for provider in capabilities if not provider.needs_linux)
+    for message in capability.list_security_warnings(capabilities):
+        output.errors.print(f"[yellow]Not protected[/yellow]: {escape(message)}", soft_wrap=True, highlight=False)
 
 
 async def _run_system(

@@ -378,21 +378,18 @@ def tail(
     from sixfold.search import topic as search
 
     follow = follow or start == "latest"
-    try:
-        if follow and (until or offsets or is_key_partitioned or timeout_s is not None):
-            raise UsageError("--until, --offset, --key-partition and --timeout search existing records; omit --follow")
-        start_position = parse_start(start)
-        query = search.Query(
-            key=None if key is None else os.fsencode(key),
-            is_key_partitioned=is_key_partitioned,
-            start_ms=max(0, start_position.timestamp_ms) if start_position.at == "timestamp" else None,
-            end_ms=None if until is None else parse_time_ms(until, "--until"),
-            offsets=None if offsets is None else scan.parse_offsets(offsets),
-            filter=None if pattern is None else search.parse_filter(pattern),
-            text=text,
-        )
-    except UsageError as error:
-        output.fail(error)
+    if follow and (until or offsets or is_key_partitioned or timeout_s is not None):
+        raise UsageError("--until, --offset, --key-partition and --timeout search existing records; omit --follow")
+    start_position = parse_start(start)
+    query = search.Query(
+        key=None if key is None else os.fsencode(key),
+        is_key_partitioned=is_key_partitioned,
+        start_ms=max(0, start_position.timestamp_ms) if start_position.at == "timestamp" else None,
+        end_ms=None if until is None else parse_time_ms(until, "--until"),
+        offsets=None if offsets is None else scan.parse_offsets(offsets),
+        filter=None if pattern is None else search.parse_filter(pattern),
+        text=text,
+    )
     with Wait(
         f"waiting for new events of {topic}; stop with Ctrl-C" if follow else f"reading {topic}", is_endless=follow
     ):
