@@ -88,11 +88,13 @@ class Client:
         schemas: SchemaResolver | None = None,
         create_event_id: Callable[[], str] | None = None,
         check: Callable[[], None] = lambda: None,
+        around_wait: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
         """Creates a request client on an open `bus`. `registry` must know the event types of requests and replies.
 
         `encryptor` encrypts fields, and `schemas` provides schema ids, as in the class `Publisher`. `schemas` is also
         needed to read replies from another version of the application. `check` implements the method `check`.
+        `around_wait()` encloses each wait for a reply or a run. A harness moves its clock meanwhile.
         """
         self._bus = bus
         self._registry = registry
@@ -102,6 +104,7 @@ class Client:
         self._read_task: asyncio.Task[None] | None = None
         self._start_lock = asyncio.Lock()
         self._check = check
+        self._around_wait = around_wait
         self._workflows: dict[str, WorkflowClient] = {}
         self._encryptor = encryptor
         self._schemas = schemas
@@ -178,7 +181,7 @@ class Client:
             topic=record.topic, value=record.value, key=record.key, headers=headers, timestamp_ms=record.timestamp_ms
         )
         try:
-            with self._pending.expect(identifier) as future:
+            with self._around_wait(), self._pending.expect(identifier) as future:
                 async with asyncio.timeout(timeout_s):
                     await self._start_reading()
                     await self._bus.publish([request])
@@ -262,10 +265,6 @@ class Client:
             client = WorkflowClient(self._bus, self._clock, self._publisher, workflow.name, self._around_wait)
             self._workflows[workflow.name] = client
         return self._workflows[workflow.name]
-
-    def _around_wait(self) -> contextlib.AbstractContextManager[None]:
-        """Encloses each wait for a run. A harness moves its clock meanwhile."""
-        return contextlib.nullcontext()
 
     async def _start_reading(self) -> None:
         """Returns once the client reads all replies that are stored from now on."""

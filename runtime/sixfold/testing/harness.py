@@ -27,8 +27,7 @@ import inspect
 import os
 import random
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, cast, overload
@@ -172,21 +171,6 @@ class ManualClock:
         self._started_s += downtime_s
         self._boots += 1
         self._boot_offset_s = -self._passed_s
-
-
-class _HarnessClient(async_client.Client):
-    """A client whose requests run inside the context manager `around_request()`."""
-
-    def __init__(self, around_request: Callable[[], AbstractContextManager[None]], *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self._around_request = around_request
-
-    async def request(self, event: Any, *, timeout_s: float = async_client.TIMEOUT_S) -> Any:
-        with self._around_request():
-            return await super().request(event, timeout_s=timeout_s)
-
-    def _around_wait(self) -> AbstractContextManager[None]:
-        return self._around_request()
 
 
 class Harness:
@@ -460,8 +444,7 @@ class Harness:
 
     def _create_client(self, process: Process, schemas: resolver.SchemaResolver, source: str) -> async_client.Client:
         loop = simulation.get_loop()
-        return _HarnessClient(
-            self._advance_during_request,
+        return async_client.Client(
             process.require_bus(),
             process.registry,
             source=source,
@@ -471,6 +454,7 @@ class Harness:
             schemas=schemas,
             create_event_id=None if loop is None else loop.create_event_id,
             check=self._check_functions,
+            around_wait=self._advance_during_request,
         )
 
     @contextlib.contextmanager
