@@ -15,7 +15,7 @@ from sixfold.telemetry import logs
 
 
 class Supervisor:
-    """Supervises the processes that were added to it. A `control.ControlServer` can pass commands to it."""
+    """Supervises the processes that were added to it. `control.serve` can pass commands to it."""
 
     def __init__(
         self,

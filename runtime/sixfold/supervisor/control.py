@@ -12,9 +12,9 @@ import asyncio
 import contextlib
 import fcntl
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from pathlib import Path
-from typing import Literal, Protocol, Self
+from typing import Literal, Protocol
 
 import msgspec
 import structlog
@@ -315,64 +315,56 @@ class ControlTarget(Protocol):
     async def plan(self) -> None: ...
 
 
-class ControlServer:
-    """Serves the supervisor's control socket, for commands such as `sixfold stop`. An async context manager."""
+@contextlib.asynccontextmanager
+async def serve(data_dir: Path, target: ControlTarget, supervisor: str = SYSTEM) -> AsyncIterator[None]:
+    """Serves the supervisor's control socket during the block, for commands such as `sixfold stop`."""
+    tasks: set[asyncio.Task[None]] = set()
 
-    def __init__(self, data_dir: Path, target: ControlTarget, supervisor: str = SYSTEM) -> None:
-        self._socket = data_dir / DIRECTORY / SOCKETS[supervisor]
-        self._target = target
-        self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(_serve_connection(target, reader, writer))
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
 
-    async def __aenter__(self) -> Self:
-        directory = self._socket.parent
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._socket.unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
-        directory.chmod(0o700)
-        # asyncio would delete the socket by its address, which is no longer valid by then.
-        with platform.open_socket_address(self._socket) as path:
-            self._server = await asyncio.start_unix_server(
-                self._accept, path, limit=_REQUEST_BYTES_MAX, cleanup_socket=False
-            )
-        self._socket.chmod(0o600)
-        return self
+    path = data_dir / DIRECTORY / SOCKETS[supervisor]
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    path.unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
+    path.parent.chmod(0o700)
+    # asyncio would delete the socket by its address, which is no longer valid by then.
+    with platform.open_socket_address(path) as address:
+        server = await asyncio.start_unix_server(accept, address, limit=_REQUEST_BYTES_MAX, cleanup_socket=False)
+    try:
+        path.chmod(0o600)
+        yield
+    finally:
+        server.close()
+        await cancel_and_wait(*tasks)
+        path.unlink(missing_ok=True)
 
-    async def __aexit__(self, *_: object) -> None:
-        if self._server is not None:
-            self._server.close()
-        await cancel_and_wait(*self._tasks)
-        self._socket.unlink(missing_ok=True)
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+async def _serve_connection(target: ControlTarget, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, asyncio.IncompleteReadError):
+        while line := await reader.readline():
+            writer.write(msgspec.json.encode(await _handle_line(target, line)) + b"\n")
+            await writer.drain()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError, ValueError, asyncio.IncompleteReadError):
-            while line := await reader.readline():
-                writer.write(msgspec.json.encode(await self._handle_line(line)) + b"\n")
-                await writer.drain()
 
-    async def _handle_line(self, line: bytes) -> Reply:
-        try:
-            control_request = msgspec.json.decode(line, type=Request)
-            if control_request.action != "status":
-                structlog.get_logger().info(
-                    "asked", action=f"asked_{control_request.action}", names=list(control_request.names)
-                )
-            if control_request.action == "down":
-                self._target.stopping.set()
-            elif control_request.action == "start":
-                await self._target.start(control_request.names)
-            elif control_request.action == "stop":
-                await self._target.stop(control_request.names)
-            elif control_request.action == "remove":
-                await self._target.remove(control_request.names)
-            elif control_request.action == "plan":
-                await self._target.plan()
-            return Reply(system=self._target.status())
-        except (errors.UsageError, msgspec.DecodeError, RecursionError) as error:
-            return Reply(error=str(error), usage=True)
-        except errors.SixfoldError as error:
-            return Reply(error=str(error))
+async def _handle_line(target: ControlTarget, line: bytes) -> Reply:
+    try:
+        action, names = msgspec.structs.astuple(msgspec.json.decode(line, type=Request))
+        if action != "status":
+            structlog.get_logger().info("asked", action=f"asked_{action}", names=list(names))
+        if action == "down":
+            target.stopping.set()
+        elif action == "start":
+            await target.start(names)
+        elif action == "stop":
+            await target.stop(names)
+        elif action == "remove":
+            await target.remove(names)
+        elif action == "plan":
+            await target.plan()
+        return Reply(system=target.status())
+    except (errors.UsageError, msgspec.DecodeError, RecursionError) as error:
+        return Reply(error=str(error), usage=True)
+    except errors.SixfoldError as error:
+        return Reply(error=str(error))

@@ -32,7 +32,6 @@ from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_role
 from sixfold.supervisor.base import Supervisor, stop_in_order
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
-from sixfold.supervisor.control import ControlServer
 from sixfold.supervisor.zone_role import Role
 from sixfold.telemetry import logs
 from sixfold.worker import start_offsets
@@ -131,7 +130,7 @@ class SystemSupervisor(Supervisor):
             await self.plan()
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
-            await stack.enter_async_context(ControlServer(data_dir, self))
+            await stack.enter_async_context(control.serve(data_dir, self))
             stack.push_async_callback(self.stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
             await race(self.stopping.wait(), *([member.run(self._reconcile, self._change_role)] if member else []))

@@ -290,7 +290,7 @@ async def test_down_neither_signals_the_process_that_a_lock_names_nor_follows_a_
     lock = tmp_path / control.DIRECTORY / f"{control.DETACHED}.lock"
     supervisor = Supervisor(plan.Settings(data_dir=tmp_path), lambda child: None)
     other = await asyncio.create_subprocess_exec("sleep", "60")
-    async with control.ControlServer(tmp_path, supervisor, control.DETACHED):
+    async with control.serve(tmp_path, supervisor, control.DETACHED):
         with lock.open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             file.write(str(other.pid))
