@@ -16,7 +16,6 @@ import functools
 import math
 import uuid
 from collections.abc import Sequence
-from types import TracebackType
 from typing import NamedTuple, Self
 
 import msgspec
@@ -236,9 +235,7 @@ class VolumeClient:
             raise
         self._listener = asyncio.create_task(self._listen(consumer), name="volume-durable")
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await cancel_and_wait(*filter(None, (self._listener, self._rotations)))
         await self.node_client.__aexit__(None, None, None)
 

@@ -13,7 +13,6 @@ import os
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from sixfold import bus
@@ -61,9 +60,7 @@ class LocalCluster:
         await asyncio.gather(*(self.start(node) for node in self._nodes))
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         for name in ("writer", "backup"):  # the backup gets the writer's last records from the nodes
             if name in self.processes:
                 await self.stop(name)

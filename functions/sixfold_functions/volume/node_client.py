@@ -7,7 +7,6 @@ import collections
 import contextlib
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable
-from types import TracebackType
 from typing import Any, NamedTuple, Protocol, Self
 
 from sixfold import clock as clocks
@@ -133,9 +132,7 @@ class NodeClient:
         self._task = asyncio.create_task(self._listen(), name=f"volume-{self.volume}-read-results")
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         if self._task is not None:
             await cancel_and_wait(self._task)
         await self._consumer.__aexit__(None, None, None)

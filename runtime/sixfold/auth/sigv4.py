@@ -225,27 +225,20 @@ def _normalize_query(query: str) -> str:
     return "&".join(pairs)
 
 
-def build_authorization(access_key: str, secret: str, request: Request, body: bytes, service: str, region: str) -> str:
-    """The Authorization header for a request. It signs all headers, which must include X-Amz-Date."""
-    values = dict(sorted(request.headers))
-    stamp = values["x-amz-date"]
-    signed = AuthorizationHeader(access_key, stamp[:8], region, service, tuple(values), "")
-    signature = _compute_signature(
-        signed, request, SigningInput(stamp, values), hashlib.sha256(body).hexdigest(), secret
-    )
-    return (
-        f"{ALGORITHM} Credential={access_key}/{signed.date}/{region}/{service}/aws4_request, "
-        f"SignedHeaders={';'.join(values)}, Signature={signature}"
-    )
-
-
 def build_auth_headers(
     access_key: str, secret: str, request: Request, body: bytes, service: str, region: str, now_s: float
 ) -> dict[str, str]:
     """Signs a request with all its headers. Returns the headers to add: X-Amz-Date and Authorization."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_s))
-    dated = request._replace(headers=[*request.headers, ("x-amz-date", stamp)])
-    return {"X-Amz-Date": stamp, "Authorization": build_authorization(access_key, secret, dated, body, service, region)}
+    values = dict(sorted([*request.headers, ("x-amz-date", stamp)]))
+    signed = AuthorizationHeader(access_key, stamp[:8], region, service, tuple(values), "")
+    body_sha256 = hashlib.sha256(body).hexdigest()
+    signature = _compute_signature(signed, request, SigningInput(stamp, values), body_sha256, secret)
+    authorization = (
+        f"{ALGORITHM} Credential={access_key}/{signed.date}/{region}/{service}/aws4_request, "
+        f"SignedHeaders={';'.join(values)}, Signature={signature}"
+    )
+    return {"X-Amz-Date": stamp, "Authorization": authorization}
 
 
 def _compute_signature(

@@ -224,10 +224,11 @@ class Dashboard:
 
         async def stream_events() -> AsyncIterator[bytes]:
             yield first
-            is_full = len(self._streams) >= STREAMS_MAX or self._streams.count(caller) >= STREAMS_OF_CALLER_MAX
+            if len(self._streams) >= STREAMS_MAX or self._streams.count(caller) >= STREAMS_OF_CALLER_MAX:
+                page.refresh_s = None
             self._streams.append(caller)
             try:
-                async for event in self._stream_changes(request, name, _without_refresh(page) if is_full else page):
+                async for event in self._stream_changes(request, name, page):
                     yield event
             finally:
                 self._streams.remove(caller)
@@ -276,10 +277,6 @@ class Dashboard:
             raise Problem(409, "nothing was done, because the page no longer offers this; look at its new state")
         result = await view.offered[click.action](click.text)
         return _build_json_response({"message": result if isinstance(result, str) else ""})
-
-
-def _without_refresh(page: Page) -> Page:
-    return msgspec.structs.replace(page, refresh_s=None)
 
 
 def _describe_caller(view: View) -> str:

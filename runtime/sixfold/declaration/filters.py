@@ -22,6 +22,7 @@ import contextlib
 import functools
 import ipaddress
 import math
+import operator
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -72,14 +73,7 @@ Matcher = Callable[[Any], bool]
 """Returns whether a field's value matches. A missing field is passed as `MISSING`."""
 
 
-class _Missing:
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return "missing"
-
-
-MISSING: Any = _Missing()
+MISSING: Any = object()
 _SCALARS = (str, int, float, bool, type(None))
 
 
@@ -354,13 +348,7 @@ def _compile_glob(parts: Sequence[str]) -> Callable[[str], bool]:
     return matches
 
 
-_COMPARE: dict[str, Callable[[float, float], bool]] = {
-    "=": lambda value, bound: value == bound,
-    "<": lambda value, bound: value < bound,
-    "<=": lambda value, bound: value <= bound,
-    ">": lambda value, bound: value > bound,
-    ">=": lambda value, bound: value >= bound,
-}
+_COMPARE = {"=": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 
 
 def _is_number(value: Any) -> bool:

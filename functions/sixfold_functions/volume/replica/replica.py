@@ -15,7 +15,6 @@ import inspect
 import os
 import uuid
 from collections.abc import Awaitable, Callable, Container, Mapping
-from types import TracebackType
 from typing import NamedTuple, Self
 
 import structlog
@@ -438,9 +437,7 @@ class VolumeReplica:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self._stop()
         await release(self, self._bus)
 

@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Self, cast
 
 import structlog
@@ -54,9 +53,7 @@ class LinkServer:
         self._server = await asyncio.get_running_loop().create_unix_server(lambda: _Link(self, volume), sock=listener)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self._stop()
         if self._server is not None and self._path is not None:
             self._server.close()

@@ -15,7 +15,6 @@ import contextlib
 import functools
 import random
 from collections.abc import Coroutine, Sequence
-from types import TracebackType
 from typing import Any, Self
 
 from sixfold import clock as clocks
@@ -209,9 +208,7 @@ class VolumeWriter:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def wait_until_ready(self) -> None:
