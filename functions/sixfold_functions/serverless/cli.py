@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Released applications. `sixfold release FILE` creates a new version.")
 
-NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.", show_default=False)]
+NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.")]
 CanaryOption = Annotated[
     str | None,
     typer.Option(
@@ -71,9 +71,7 @@ UnsetEnvOption = Annotated[list[str] | None, typer.Option(metavar="NAME", help="
 @command()
 async def release(
     ctx: typer.Context,
-    file: Annotated[
-        Path | None, typer.Argument(help="The file with the functions. Its project is released.", show_default=False)
-    ] = None,
+    file: Annotated[Path | None, typer.Argument(help="The file with the functions. Its project is released.")] = None,
     image: Annotated[
         str | None,
         typer.Option(
@@ -290,7 +288,7 @@ async def show(ctx: typer.Context, name: NameArgument) -> Result:
 @command(app)
 def delete(
     ctx: typer.Context,
-    name: Annotated[str, typer.Argument(help="The application.", show_default=False)],
+    name: Annotated[str, typer.Argument(help="The application.")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> Result:
     """Stop the functions of an application, and delete its versions. Its topics, offsets and tables stay.

@@ -45,7 +45,7 @@ def list_dead_letters(
     ctx: typer.Context,
     function: Annotated[
         str | None,
-        typer.Argument(help="Only this function.", show_default=False, autocompletion=completion.complete_function),
+        typer.Argument(help="Only this function.", autocompletion=completion.complete_function),
     ] = None,
     include_all: Annotated[bool, typer.Option("--all", help="Include redriven and discarded ones.")] = False,
     as_json: output.JsonOption = False,
@@ -72,9 +72,7 @@ async def show(
     return Result(details, _render_details(details))
 
 
-NumbersArgument = Annotated[
-    list[int] | None, typer.Argument(min=0, help="Numbers in `dlq list`; or use --all.", show_default=False)
-]
+NumbersArgument = Annotated[list[int] | None, typer.Argument(min=0, help="Numbers in `dlq list`; or use --all.")]
 AllOption = Annotated[bool, typer.Option("--all", help="All dead letters that were not handled yet.")]
 
 

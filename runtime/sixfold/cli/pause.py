@@ -118,11 +118,11 @@ async def rewind_function(
             help="earliest, latest, committed, remaining, an offset, a time such as 2026-03-01T12:00Z, or 1h (ago).",
         ),
     ],
-    topic: Annotated[str | None, typer.Option(help="Only this topic.", show_default=False)] = None,
-    partition: Annotated[int | None, typer.Option(min=0, help="Only this partition.", show_default=False)] = None,
+    topic: Annotated[str | None, typer.Option(help="Only this topic.")] = None,
+    partition: Annotated[int | None, typer.Option(min=0, help="Only this partition.")] = None,
     tables: Annotated[
         TableOption | None,
-        typer.Option(help="Delete or keep rows, windows and timers. Required with tables.", show_default=False),
+        typer.Option(help="Delete or keep rows, windows and timers. Required with tables."),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
     force: Annotated[
@@ -180,7 +180,7 @@ async def grow_function(
     process: Process,
     function: FunctionArgument,
     *,
-    partitions: Annotated[int, typer.Option(min=1, help="A multiple of the present number.", show_default=False)],
+    partitions: Annotated[int, typer.Option(min=1, help="A multiple of the present number.")],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan, and change nothing.")] = False,
 ) -> Result:
     """Give a function with state more partitions, or continue it after partitions were added to its input.

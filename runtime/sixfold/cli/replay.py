@@ -37,7 +37,6 @@ def record(
         typer.Argument(
             help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
             autocompletion=completion.complete_function,
-            show_default=False,
         ),
     ] = None,
     out: Annotated[Path, typer.Option("--output", "-o", help="Output file; it must not exist.")] = Path(

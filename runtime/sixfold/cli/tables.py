@@ -104,11 +104,9 @@ async def scan(
     process: Process,
     function: FunctionArgument,
     name: TableArgument,
-    prefix: Annotated[str, typer.Argument(help="Only keys that begin with this text.", show_default=False)] = "",
+    prefix: Annotated[str, typer.Argument(help="Only keys that begin with this text.")] = "",
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Maximum number of rows or windows.")] = 100,
-    text: Annotated[
-        str, typer.Option("--text", help="Only rows with this text in key or value.", show_default=False)
-    ] = "",
+    text: Annotated[str, typer.Option("--text", help="Only rows with this text in key or value.")] = "",
     after: Annotated[str | None, typer.Option("--after", help="Only rows after this key.")] = None,
     partition: PartitionOption = None,
 ) -> Result:

@@ -357,9 +357,7 @@ def tail(
     pattern: Annotated[
         str | None, typer.Option("--filter", help="Only records that match this pattern of `filter=`, in JSON.")
     ] = None,
-    text: Annotated[
-        str, typer.Option("--text", help="Only records with this text in key, headers or data.", show_default=False)
-    ] = "",
+    text: Annotated[str, typer.Option("--text", help="Only records with this text in key, headers or data.")] = "",
     timeout_s: Annotated[
         float | None, typer.Option("--timeout", min=0, help="Stop reading after this many seconds.")
     ] = None,

@@ -47,7 +47,7 @@ _COLORS = {
 @command(app, "list", events=())
 async def list_runs(
     process: Process,
-    workflow: Annotated[str, typer.Argument(help="Only runs of this workflow.", show_default=False)] = "",
+    workflow: Annotated[str, typer.Argument(help="Only runs of this workflow.")] = "",
     status: Annotated[Status | None, typer.Option("--status", help="Only runs with this status.")] = None,
     prefix: Annotated[str, typer.Option("--prefix", help="Only ids that begin with this text.")] = "",
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Maximum number of runs.")] = 100,
@@ -144,7 +144,7 @@ async def cancel(
 async def resume(
     process: Process,
     workflow: WorkflowArgument,
-    run_id: Annotated[str, typer.Argument(metavar="[RUN]", help="Id of the run.", show_default=False)] = "",
+    run_id: Annotated[str, typer.Argument(metavar="[RUN]", help="Id of the run.")] = "",
     all_runs: Annotated[bool, typer.Option("--all", help="All stuck runs of the workflow.")] = False,
     failed_since: Annotated[
         str,

@@ -107,12 +107,11 @@ class Replica:
         *,
         start_lsn: int = 0,
         buffered_records_max: int = BUFFERED_RECORDS_MAX,
-        buffered_bytes_max: int = BUFFERED_BYTES_MAX,
     ) -> None:
         """Creates the protocol's state for a replica that has already applied all records up to `start_lsn`.
 
         If `start_lsn` is in the middle of an append, the replica starts with the remaining records of that append.
-        `buffered_records_max` and `buffered_bytes_max` limit the records that wait in memory until they can be applied.
+        `buffered_records_max` and `BUFFERED_BYTES_MAX` limit the records that wait in memory until they can be applied.
         """
         self.volume = volume
         self.epoch = 0
@@ -129,7 +128,6 @@ class Replica:
         """Why no more records are returned: the volume's log does not match the records returned so far. Empty if it
         does."""
         self._buffered_records_max = buffered_records_max
-        self._buffered_bytes_max = buffered_bytes_max
         self._buffered: dict[int, VolumeRedoBatch] = {}
         """Batches by first LSN. Each belongs to the log of `epoch` or is durable."""
         self._buffered_records = self._buffered_bytes = 0
@@ -233,7 +231,7 @@ class Replica:
             if len(buffered.payloads) >= len(batch.payloads):
                 return
             self._pop_batch(batch.first_lsn)
-        full = self._buffered_records >= self._buffered_records_max or self._buffered_bytes >= self._buffered_bytes_max
+        full = self._buffered_records >= self._buffered_records_max or self._buffered_bytes >= BUFFERED_BYTES_MAX
         if not full or batch.first_lsn == self._end_lsn + 1:
             self._store_batch(batch)
 

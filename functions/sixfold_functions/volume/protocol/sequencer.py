@@ -135,11 +135,6 @@ class Sequencer[T]:
         """Returns the epoch in which the record with the highest assigned LSN was first written."""
         return self._last_origin
 
-    @property
-    def clock_ms(self) -> int:
-        """The lowest timestamp that a later batch can get, in Unix milliseconds."""
-        return self._clock_ms
-
     def issue_timestamp(self, now_ms: int) -> int:
         """Timestamp for records sent at `now_ms`. It never decreases, even if the clock is set back."""
         self._clock_ms = max(self._clock_ms, now_ms)

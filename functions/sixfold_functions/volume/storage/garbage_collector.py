@@ -44,7 +44,6 @@ class GarbageCollector:
         node: str,
         retention_limits: Callable[[], retention.RetentionLimits],
         batch: Callable[[index.BatchLocation], VolumeRedoBatch],
-        rows_min: int = ROWS_MIN,
     ) -> None:
         self._volume = volume
         self._node = node
@@ -55,7 +54,7 @@ class GarbageCollector:
         self._log = log
         self._rows = rows
         self._log_start = log_start
-        self.rows_min = rows_min
+        self.rows_min = ROWS_MIN
         self._checkpoints: dict[int, replay.Checkpoint | None] = {}
         """Checkpoints of the segments that are checked next."""
 

@@ -20,7 +20,7 @@ from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadReplie
 from sixfold_functions.volume import node_client
 from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import gossip
-from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest
+from sixfold_functions.volume.protocol.gossip import GossipPlan, LogSummary, PeerRequest
 from sixfold_functions.volume.storage.node import StorageNode
 
 POLL_INTERVAL_S = 0.5
@@ -45,7 +45,6 @@ class Gossip:
         partition: int,
         acknowledge: Callable[[VolumeNodeAcknowledged], None],
         rng: random.Random | None = None,
-        timing: GossipTiming | None = None,
     ) -> None:
         """Creates the object that fetches missing records for the storage node `node` from other nodes.
 
@@ -59,7 +58,7 @@ class Gossip:
         )
         self._acknowledge = acknowledge
         self._membership = node.acceptor.membership
-        self.plan = GossipPlan(self._list_peers(), rng=rng or random.SystemRandom(), timing=timing)
+        self.plan = GossipPlan(self._list_peers(), rng=rng or random.SystemRandom())
         self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
 
     async def run(self) -> None:

@@ -113,15 +113,13 @@ class ReadPointRegistry:
         registry: TypeRegistry,
         clock: clocks.Clock,
         volume: str,
-        timeout_s: float = READER_TIMEOUT_S,
         backup_wait_s: float = math.inf,
     ) -> None:
-        self.points = ReadPoints(timeout_s)
+        self.points = ReadPoints(READER_TIMEOUT_S)
         self._bus = bus
         self._registry = registry
         self._clock = clock
         self._volume = volume
-        self._timeout_s = timeout_s
         self._backup_wait_s = backup_wait_s
         self.backups = retention.BackupPositions(backup_wait_s)
         self.rule: VolumeRetentionSet | None = None
@@ -131,7 +129,7 @@ class ReadPointRegistry:
 
     async def run(self) -> None:
         """Reads the reports of readers and backups until cancelled."""
-        since = clocks.now_ms(self._clock) - int(self._timeout_s * 1000)
+        since = clocks.now_ms(self._clock) - int(READER_TIMEOUT_S * 1000)
         start = await self._bus.offset_at(self._partition, since)
         first_offset, end = await self._bus.offsets(self._retention)
         if first_offset < end:
@@ -174,7 +172,7 @@ class ReadPointRegistry:
                 action="volume.reader.lost",
                 volume=self._volume,
                 reader=name,
-                timeout_s=self._timeout_s,
+                timeout_s=READER_TIMEOUT_S,
             )
         return mark
 
