@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors
+from sixfold_functions.deploy import local_processes
 
 CLOCK = clocks.SystemClock()
 TIMEOUT_S = 120.0
 """Default time limit of a command, and of a wait for a result."""
 STOP_TIMEOUT_S = 40.0
 """Time from SIGTERM to SIGKILL for `sixfold up`, which gives each of its stages 20 seconds."""
-SERVICE_STOP_TIMEOUT_S = 10.0
-"""Time from SIGTERM to SIGKILL for a deployed service, as in `examples/05-web-service/scripts/stop.sh`."""
 POLL_S = 0.1
 _OUTPUT_CHARACTERS_MAX = 2000
 _USER_VARIABLES = ("SIXFOLD_DATA_DIR", "SIXFOLD_BUS", "SIXFOLD_APP")
@@ -168,32 +167,8 @@ def sixfold_executable() -> str:
 
 
 async def stop_deployed_services(data_dir: Path) -> None:
-    """Stops the processes that deployments have started in `data_dir`. They outlive `sixfold up`, as services should.
-
-    Does nothing on a machine without /proc. Raises StepError if a process survives SIGKILL.
-    """
-    kill_at_s = CLOCK.monotonic() + SERVICE_STOP_TIMEOUT_S
-    terminated: set[int] = set()
-    while pids := _deployed_pids(data_dir):
-        if CLOCK.monotonic() >= kill_at_s + SERVICE_STOP_TIMEOUT_S:
-            raise StepError(f"cannot stop the deployed processes {sorted(pids)}; stop them with `kill`")
-        if CLOCK.monotonic() >= kill_at_s:
-            kill_processes(pids)
-        kill_processes(pids - terminated, signal.SIGTERM)
-        terminated |= pids
-        await CLOCK.sleep(POLL_S)
-
-
-def _deployed_pids(data_dir: Path) -> set[int]:
-    # The deployment agent sets INSTANCE_ROOT for each script, and the script's children inherit it.
-    prefix = b"INSTANCE_ROOT=" + os.fsencode(data_dir / "deploy" / "instances") + b"/"
-    pids = set()
-    for pid in platform.process_ids() if platform.has_procfs() else ():
-        with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
-            variables = Path(platform.process_path(pid, "environ")).read_bytes().split(b"\0")
-            if any(variable.startswith(prefix) for variable in variables):
-                pids.add(pid)
-    return pids
+    """Stops the processes that deployments have started in `data_dir`. A system that was killed leaves them running."""
+    await local_processes.end_all(data_dir)
 
 
 def kill_processes(pids: Collection[int], signal_number: signal.Signals = signal.SIGKILL) -> None:

@@ -132,9 +132,9 @@ class Capability:
     security_warning: str | None = None
     """`module:attribute` of `def unprotected() -> str`: a warning about missing security features of this machine, with
     the fix; empty if there are none. `sixfold up` prints it at the start."""
-    left_running: str | None = None
-    """`module:attribute` of `def find(data_dir: Path) -> list[int]`: the ids of users' processes that outlive the
-    system. They are listed when it stops."""
+    after_stop: str | None = None
+    """`module:attribute` of `async def clean_up(data_dir: Path) -> None`, which `sixfold up` calls when all its
+    processes have stopped."""
     needs_linux: bool = False
     """Whether its work needs Linux. On other systems, `sixfold up` and `sixfold doctor` warn about it."""
     checks: Mapping[str, str] = field(default_factory=dict)

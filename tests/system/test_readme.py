@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import shutil
@@ -112,10 +111,6 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     for process in reversed(reader.started):
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=HANG_TIMEOUT_S)
-    # What was deployed belongs to the instances, which outlive the system as machines do.
-    for state in reader.clone.glob(".sixfold/deploy/instances/*/root/run/web.json"):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(json.loads(state.read_bytes())["pid"], signal.SIGKILL)
 
 
 @pytest.mark.slow

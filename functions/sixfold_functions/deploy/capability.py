@@ -36,7 +36,7 @@ capability = Capability(
     commands="sixfold_functions.deploy.cli.main:app",
     needs_no_lease=("deploy.agent", "deploy.balancer"),
     security_warning="sixfold_functions.shared.sandbox:get_hooks_warning",
-    left_running="sixfold_functions.deploy.local_processes:find_all",
+    after_stop="sixfold_functions.deploy.local_processes:end_all",
     state_files=(
         "sixfold_functions.deploy.agent.state_directory:HANDLED",
         "sixfold_functions.deploy.agent.state_directory:JOURNAL",

@@ -262,7 +262,7 @@ async def _terminate(process: Process, fleet: Fleet, entry: Instance) -> None:
         return
     directory = process.data_dir.resolve() / "deploy" / "instances" / name
     await control.remove(process.data_dir, f"{_AGENT}.{name}")
-    if pids := await local_processes.end(directory, process.clock):
+    if pids := await local_processes.end([directory], process.clock):
         raise FleetError(f"the processes {pids} of {name} do not end; end them by hand")
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
     await registration.deregister(process, name)

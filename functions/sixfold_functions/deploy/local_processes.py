@@ -9,6 +9,8 @@ import signal
 from collections.abc import Collection
 from pathlib import Path
 
+import structlog
+
 from sixfold import clock as clocks
 from sixfold import platform
 
@@ -17,11 +19,11 @@ KILL_AFTER_S = 10.0
 _POLL_S = 0.05
 
 
-async def end(directory: Path, clock: clocks.Clock) -> list[int]:
-    """Ends the processes of the instance in `directory`. Returns the ids of those that even SIGKILL does not end."""
+async def end(directories: Collection[Path], clock: clocks.Clock) -> list[int]:
+    """Ends the processes of the instances in `directories`. Returns the ids of those that even SIGKILL does not end."""
     kill_at_s = clock.monotonic() + KILL_AFTER_S
     signaled = set[int]()
-    while pids := await asyncio.to_thread(_find, [directory]):
+    while pids := await asyncio.to_thread(find, directories):
         late_s = clock.monotonic() - kill_at_s
         if late_s > KILL_AFTER_S:
             break
@@ -33,13 +35,14 @@ async def end(directory: Path, clock: clocks.Clock) -> list[int]:
     return sorted(pids)
 
 
-def find_all(data_dir: Path) -> list[int]:
-    """Returns the ids of the processes of all local instances."""
-    directories = list(data_dir.resolve().glob("deploy/instances/*/"))
-    return sorted(_find(directories)) if directories and platform.has_procfs() else []
+async def end_all(data_dir: Path) -> None:
+    """Ends the processes of all local instances. Their agents start the applications again with the system."""
+    directories = await asyncio.to_thread(lambda: list(data_dir.resolve().glob("deploy/instances/*/")))
+    if directories and platform.has_procfs() and (pids := await end(directories, clocks.SystemClock())):
+        structlog.get_logger().error("deployed processes do not end", action="deploy.stop_failed", pids=pids)
 
 
-def _find(directories: Collection[Path]) -> set[int]:
+def find(directories: Collection[Path]) -> set[int]:
     """Returns the ids of the processes that belong to the instances in `directories`.
 
     A process belongs to one if it has the instance's value of the environment variable INSTANCE_ROOT, or uses the /tmp

@@ -197,21 +197,7 @@ async def down(ctx: typer.Context) -> Result:
     if not (functions_ran or system_ran):
         raise control.no_system_error(data_dir)
     subject = f"zone {zones.get_name()}" if zones.is_multi_zone() else "the system"
-    pids = _find_left_running(load_catalog(), data_dir)
-    if pids:
-        return Result(
-            {"stopped": True, "left_running": pids}, f"{subject} is stopped, but {_describe_left_running(pids)}"
-        )
     return Result({"stopped": True}, f"{subject} is stopped")
-
-
-def _find_left_running(catalog: Catalog, data_dir: Path) -> list[int]:
-    finders = [installed.left_running for installed in catalog.capabilities if installed.left_running]
-    return [pid for finder in finders for pid in capability.resolve(finder)(data_dir)]
-
-
-def _describe_left_running(pids: list[int]) -> str:
-    return f"deployed services still run on this machine; to end them: kill {' '.join(map(str, pids))}"
 
 
 async def _send_request(ctx: typer.Context, action: control.Action, names: list[str]) -> Result:
@@ -479,8 +465,6 @@ async def _run_system(
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(signal_number, on_stop_signal)
         await system_supervisor.run()
-    if not is_detached and (pids := _find_left_running(catalog, settings.data_dir)):
-        output.errors.print(_describe_left_running(pids), highlight=False, soft_wrap=True)
 
 
 def _open_dashboard(data_dir: Path, as_json: bool) -> None:

@@ -131,6 +131,9 @@ class SystemSupervisor(Supervisor):
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(control.serve(data_dir, self))
+            for capability in self._catalog.capabilities:
+                if capability.after_stop:
+                    stack.push_async_callback(resolve(capability.after_stop), data_dir)
             stack.push_async_callback(self.stop_all)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
             await race(self.stopping.wait(), *([member.run(self._reconcile, self._change_role)] if member else []))

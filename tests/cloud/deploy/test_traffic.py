@@ -23,7 +23,7 @@ from tests.cloud.deploy.local_system import hooks, write_files
 from tests.framework.cli.commands import Sixfold
 from tests.support import leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
-from tests.support.tree import ProcessTree
+from tests.support.tree import ProcessTree, run_detached
 from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus
@@ -441,20 +441,30 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
     assert site.name not in (await catalog.read(site.process)).fleets
 
 
-async def test_down_lists_the_deployed_services_that_keep_running(tmp_path: Path) -> None:
-    files = hooks(ApplicationStart='tail -f /dev/null >/dev/null 2>&1 & echo $! > "$INSTANCE_ROOT/pid"')
-    tree = ProcessTree(tmp_path / "data", only="deploy")
-    sixfold = Sixfold(tree.data_dir)
-    create = ("deploy", "create", "--group", "production", "--application", "web", "--config", "AllAtOnce")
-    try:
-        await tree.start()
-        await asyncio.to_thread(sixfold.run_ok, *create, "--directory", str(write_files(tmp_path / "web", files)))
-        message = " ".join((await asyncio.to_thread(sixfold.run_ok, "down")).split())
-    finally:
-        await tree.stop()
-        pids = [int(path.read_text()) for path in tree.data_dir.glob("deploy/instances/*/root/pid")]
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
-    assert "the system is stopped, but deployed services still run" in message
-    assert len(pids) == 3
-    assert set(pids) <= set(map(int, message.partition("kill ")[2].split()))
+async def test_deployed_services_stop_and_start_with_the_system(tmp_path: Path) -> None:
+    start = 'tail -f /dev/null >/dev/null 2>&1 & echo $! $BUNDLE_COMMIT >> "$INSTANCE_ROOT/starts"'
+    files = hooks(ApplicationStart=start, ValidateService='echo >> "$INSTANCE_ROOT/validations"')
+    directory = write_files(tmp_path / "web", files)
+    sixfold = Sixfold(tmp_path / "data")
+    roots = [tmp_path / "data" / "deploy" / "instances" / name / "root" for name in fleet.INSTANCES]
+
+    def read_starts() -> list[list[tuple[bool, str]]]:
+        """For each instance and each start: whether its process runs, and its revision."""
+        instances = [map(str.split, (root / "starts").read_text().splitlines()) for root in roots]
+        return [[(leftovers.is_alive(int(pid)), revision) for pid, revision in starts] for starts in instances]
+
+    def stop_and_start() -> None:
+        with run_detached(sixfold, "--only", "deploy"):
+            create = ("deploy", "create", "--group", "production", "--application", "web", "--config", "AllAtOnce")
+            sixfold.run_ok(*create, "--directory", str(directory), "--revision", "v1")
+            sixfold.run_ok("stop", "deploy.agent")
+            sixfold.run_ok("start", "deploy.agent")
+            assert read_starts() == [[(True, "v1")]] * 3, "a restart of the agent changes nothing"
+            assert sixfold.run_ok("down").strip() == "the system is stopped"
+            assert read_starts() == [[(False, "v1")]] * 3
+        with run_detached(sixfold, "--only", "deploy"):
+            assert read_starts() == [[(False, "v1"), (True, "v1")]] * 3
+
+    await asyncio.to_thread(stop_and_start)
+    assert read_starts() == [[(False, "v1"), (False, "v1")]] * 3
+    assert [(root / "validations").read_text() for root in roots] == ["\n"] * 3

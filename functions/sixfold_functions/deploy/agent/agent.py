@@ -26,7 +26,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -156,6 +156,8 @@ BACKOFF_S_MAX = 10.0
 """First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
 STOP_TIMEOUT_S = 7.0
 """How long a stopping agent waits for its running command. It is a little more than `hook_script.KILL_AFTER_S`."""
+RESTART_TIMEOUT_S = 45.0
+"""Time for an application to start again with the system. Deployments wait meanwhile."""
 _RUNNER = "sixfold_functions.deploy.agent.runner"
 _RESTART_MESSAGE = "agent restart: the agent ended during this lifecycle event"
 
@@ -245,11 +247,15 @@ class _Child:
 class Agent:
     """The agent of one instance."""
 
-    def __init__(self, settings: Settings, *, log: Log, ready: Callable[[], None]) -> None:
+    def __init__(
+        self, settings: Settings, *, log: Log, ready: Callable[[], None], restarts: Sequence[Document] = ()
+    ) -> None:
         """Creates a deployment agent.
 
-        The agent calls `ready` from another thread, after its first successful poll for commands.
+        After its first successful poll for commands, the agent repeats the ApplicationStart of each signed command in
+        `restarts`. Then it calls `ready` from another thread.
         """
+        self._restarts = restarts
         self._settings = settings
         self._log = log
         self._ready = ready
@@ -380,6 +386,8 @@ class Agent:
                 self._update_role_files()
                 if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
                     wait_s = LONG_POLL_S
+                    for envelope in self._restarts:
+                        self._restart_application(envelope, role)
                     self._ready()
                 for envelope in envelopes:
                     self._receive(envelope, role)
@@ -434,6 +442,31 @@ class Agent:
         shutil.rmtree(directory / "revisions" / group_id, ignore_errors=True)
         self._log("info", "deleted the revisions of a deleted group", action="deploy.agent.pruned", group=group_id)
 
+    def _build_request(self, envelope: Document, role: bool) -> Document:
+        endpoint = self._credentials_server.endpoint if role else None
+        return {"settings": self._settings, "envelope": envelope, "endpoint": endpoint}
+
+    def _restart_application(self, envelope: Document, role: bool) -> None:
+        """Repeats the ApplicationStart of a command. Its deployment has ended, so the gateway gets no report."""
+        child = _Child({**self._build_request(envelope, role), "accepted": True, "is_restart": True})
+        child.send({"run": True})
+        timer = threading.Timer(RESTART_TIMEOUT_S, child.send, [{"stop": f"it took over {RESTART_TIMEOUT_S:g} s"}])
+        timer.daemon = True
+        timer.start()
+        report: Document = {}
+        while messages := child.receive():
+            report = messages[-1]
+        timer.cancel()
+        child.close()
+        if report.get("status") != "Succeeded":
+            self._log(
+                "error",
+                "an application did not start again; deploy it",
+                action="deploy.agent.restart-failed",
+                application=_decode_unverified(envelope).get("application"),
+                reason=report.get("message") or report.get("rejected"),
+            )
+
     def _receive(self, envelope: Document, role: bool) -> None:
         """Verifies the command in `envelope` in a child process, and accepts the command if it is valid.
 
@@ -445,8 +478,7 @@ class Agent:
                 return
         self._log("info", "received a command", action="deploy.agent.received")
         self._credentials_server.clear_cache()  # the instance may have got another profile for this deployment
-        endpoint = self._credentials_server.endpoint if role else None
-        request = {"settings": self._settings, "envelope": envelope, "endpoint": endpoint}
+        request = self._build_request(envelope, role)
         child = _Child(request)
         responses = child.receive()
         if not responses:

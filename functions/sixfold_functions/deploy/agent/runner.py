@@ -24,13 +24,13 @@ from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
-from sixfold_functions.deploy import model, signed_command
+from sixfold_functions.deploy import local_processes, model, signed_command
 from sixfold_functions.deploy.agent import deployment_root, hook_script, installer, login, messages
 from sixfold_functions.deploy.agent.agent import compute_backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.role_files import Endpoint, RoleFiles
 from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, to_safe_name
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, get_start_command, to_safe_name
 from sixfold_functions.deploy.revision import appspec, assumptions, bundle
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.shared.archive import unpack
@@ -40,6 +40,8 @@ DOWNLOAD_S_MAX = 600
 """Time limit of DownloadBundle, including retries."""
 INSTALL_S_MAX = 600
 """Time limit for Install that the agent reports to the system. The agent does not stop Install after this time."""
+_EXEC_S = 0.05
+"""Time for a process to finish an `exec`, during which it shows no environment."""
 _MESSAGE_CHARS_MAX = 1500
 _SCRIPT_CHARS_MAX = 1024
 _OLD_SCRIPT_ADVICE = (
@@ -59,6 +61,8 @@ class _Request(msgspec.Struct, frozen=True):
     """The agent's credentials endpoint; None if the instance had no role when the command arrived."""
     accepted: bool = False
     """Whether the agent has accepted the command earlier. It has waited since then, and may have expired."""
+    is_restart: bool = False
+    """Whether the command has run before, and only its ApplicationStart is to run again."""
 
 
 class _Job(NamedTuple):
@@ -71,13 +75,15 @@ class _Job(NamedTuple):
 class _Runner:
     """Executes a verified command on this instance."""
 
-    def __init__(self, command: Command, settings: Settings, endpoint: Endpoint | None, clock: clocks.Clock) -> None:
+    def __init__(self, command: Command, request: _Request, clock: clocks.Clock) -> None:
+        settings = request.settings
         self._command = command
+        self._envelope = request.envelope
         self._data_dir = settings.data_dir
         self._directory = StateDirectory(Path(settings.directory), Path(settings.root))
         self._connection = Connection(settings)
         self._clock = clock
-        self._role_files = RoleFiles(settings, endpoint) if endpoint else None
+        self._role_files = RoleFiles(settings, request.endpoint) if request.endpoint else None
         self._group_id = to_safe_name(command.group_id)
         self._revision = self._directory.revision(self._group_id, command.deployment_id)
         self._interruptible: asyncio.Future[None] | None = None
@@ -164,8 +170,17 @@ class _Runner:
                     if event in model.OLD_SCRIPTS and event not in self._command.ignore_failures:
                         error.advice.append(_OLD_SCRIPT_ADVICE.format(revision.name))
                     raise
+            if event == "ApplicationStart" and self._data_dir and await self._has_processes():
+                private_files.replace(get_start_command(revision), msgspec.json.encode(self._envelope))
 
         return _Job(min(sum(script.timeout_s for script in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
+
+    async def _has_processes(self) -> bool:
+        """Returns whether the scripts have left a process running on this local instance."""
+        if local_processes.find([self._directory.path]):
+            return True
+        await self._clock.sleep(_EXEC_S)
+        return bool(local_processes.find([self._directory.path]))
 
     def _prepare_machine(self, revision: Path, script: appspec.Script, log: hook_script.ScriptLog) -> list[str]:
         """Gives a script the paths of AWS's agent. Logs and returns advice on what it names, but does not get."""
@@ -339,7 +354,9 @@ def main() -> None:
         return
     _send({"rejected": ""})
     _receive()
-    asyncio.run(_run(_Runner(command, request.settings, request.endpoint, clock)))
+    if request.is_restart:
+        command = msgspec.structs.replace(command, events=("ApplicationStart",))
+    asyncio.run(_run(_Runner(command, request, clock)))
 
 
 if __name__ == "__main__":

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
 import os
 from pathlib import Path
 
 import structlog
 
-from sixfold.errors import UsageError
+from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.supervisor.supervisor_channel import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
 from sixfold.tls import trust
-from sixfold_functions.deploy import registration, signed_command
-from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
+from sixfold_functions.deploy import local_processes, registration, signed_command
+from sixfold_functions.deploy.agent.agent import Agent, Document, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_start_command
 
 REGION_VARIABLE = "SIXFOLD_DEPLOY_REGION"
 """Region of AWS's clients on the instances that run on the system's machine; `local` by default."""
@@ -42,6 +45,19 @@ def build_settings(data_dir: Path, instance: str) -> Settings:
     )
 
 
+def _list_restarts(directory: StateDirectory) -> list[Document]:
+    """Returns the signed commands that started the instance's services, oldest first; none if any process still runs.
+
+    The services end with the system, or with the machine.
+    """
+    envelopes = []
+    for group_id in sorted(directory.list_installed_groups(), key=directory.read_install_time_ns):
+        with contextlib.suppress(FileNotFoundError, ValueError, SixfoldError):  # no service, or a damaged file
+            if revision := directory.find_last_install(group_id):
+                envelopes.append(json.loads(get_start_command(revision).read_bytes()))
+    return envelopes if envelopes and not local_processes.find([directory.path]) else []
+
+
 def _create_log(name: str) -> Log:
     """Returns a logging function for the agent's threads. It labels each message with the process name `name`."""
 
@@ -58,9 +74,9 @@ async def run(process: Process) -> None:
     def on_ready() -> None:
         loop.call_soon_threadsafe(process.ready)
 
-    agent = Agent(
-        build_settings(process.data_dir, process.options["instance"]), log=_create_log(process.name), ready=on_ready
-    )
+    settings = build_settings(process.data_dir, process.options["instance"])
+    restarts = _list_restarts(StateDirectory(Path(settings.directory)))
+    agent = Agent(settings, log=_create_log(process.name), ready=on_ready, restarts=restarts)
     stopping = asyncio.create_task(process.stopping.wait())
     stopping.add_done_callback(lambda _: agent.stop())
     running = asyncio.create_task(asyncio.to_thread(agent.run))

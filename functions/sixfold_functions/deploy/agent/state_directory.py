@@ -159,6 +159,11 @@ def get_archive(revision: Path) -> Path:
     return revision / "deployment-archive"
 
 
+def get_start_command(revision: Path) -> Path:
+    """Returns the file with the signed command whose ApplicationStart left a service running on a local instance."""
+    return revision / "start-command"
+
+
 def to_safe_name(identifier: str) -> str:
     """Returns `identifier` if it is a safe file name, otherwise its SHA-256 digest."""
     stripped = identifier.replace("-", "").replace("_", "").replace(".", "")
