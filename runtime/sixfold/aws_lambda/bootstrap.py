@@ -14,7 +14,6 @@ import functools
 import importlib
 import json
 import logging
-import math
 import os
 import sys
 import threading
@@ -81,7 +80,7 @@ def _encode(value: Any, add: Callable[[str], None]) -> None:
     if isinstance(value, str | bytes):
         add(json.encoder.encode_basestring(_to_text(value)))
     elif value is None or isinstance(value, int | float):
-        add(_encode_scalar(value))
+        add(json.dumps(value))
     elif not isinstance(value, list) and callable(as_dict := getattr(value, "_asdict", None)):
         _encode(dict(as_dict()), add)
     elif isinstance(value, list | tuple):
@@ -108,25 +107,12 @@ def _encode_key(key: Any) -> str:
     if isinstance(key, str | bytes):
         return _to_text(key)
     if key is None or isinstance(key, int | float):
-        return _encode_scalar(key)
+        return json.dumps(key)
     raise TypeError(f"keys must be str, int, float, bool or None, not {type(key).__name__}")
 
 
 def _to_text(value: str | bytes) -> str:
     return value.decode() if isinstance(value, bytes) else value
-
-
-def _encode_scalar(value: float | None) -> str:
-    """Encodes a number, boolean or None. Numeric enumerations are encoded as numbers."""
-    if value is None or isinstance(value, bool):
-        return {None: "null", True: "true", False: "false"}[value]
-    if isinstance(value, int):
-        return int.__repr__(value)
-    if math.isfinite(value):
-        return float.__repr__(value)
-    if math.isnan(value):
-        return "NaN"
-    return "Infinity" if value > 0 else "-Infinity"
 
 
 # The second argument of a handler. Source: AWS Lambda Developer Guide, "context object in Python".

@@ -71,7 +71,7 @@ class LogTail:
 
 _current: contextvars.ContextVar[LogTail | None] = contextvars.ContextVar("sixfold-lambda-tail", default=None)
 _lock = threading.Lock()
-_installed: list[tuple[_Tee, _Tee, logging.Handler]] = []
+_capture = contextlib.ExitStack()
 _listeners = 0
 
 
@@ -81,14 +81,20 @@ def capture_output() -> Iterator[LogTail]:
 
     This includes threads that inherit the task's context variables.
     """
+    global _listeners
+    with _lock:
+        if not _listeners:
+            _capture.enter_context(_tee_output())
+        _listeners += 1
     tail = LogTail()
-    _install()
-    token = _current.set(tail)
     try:
-        yield tail
+        with _current.set(tail):
+            yield tail
     finally:
-        _current.reset(token)
-        _remove()
+        with _lock:
+            _listeners -= 1
+            if not _listeners:
+                _capture.close()
 
 
 class _Tee(io.TextIOBase):
@@ -128,33 +134,18 @@ class _TailLogHandler(logging.Handler):
             tail.write(f"[{record.levelname}]\t{self.format(record)}\n")
 
 
-def _install() -> None:
-    global _listeners
-    with _lock:
-        _listeners += 1
-        if _listeners > 1:
-            return
-        out = _Tee(sys.stdout)
-        err = _Tee(sys.stderr)
-        handler = _TailLogHandler()
-        _installed.append((out, err, handler))
-        sys.stdout = out
-        sys.stderr = err
-        logging.getLogger().addHandler(handler)
-
-
-def _remove() -> None:
-    global _listeners
-    with _lock:
-        _listeners -= 1
-        if _listeners:
-            return
-        out, err, handler = _installed.pop()
-        if sys.stdout is out:
-            sys.stdout = out.stream
-        if sys.stderr is err:
-            sys.stderr = err.stream
-        logging.getLogger().removeHandler(handler)
+@contextlib.contextmanager
+def _tee_output() -> Iterator[None]:
+    out = sys.stdout = _Tee(sys.stdout)
+    err = sys.stderr = _Tee(sys.stderr)
+    handler = _TailLogHandler()
+    logging.getLogger().addHandler(handler)
+    yield
+    if sys.stdout is out:
+        sys.stdout = out.stream
+    if sys.stderr is err:
+        sys.stderr = err.stream
+    logging.getLogger().removeHandler(handler)
 
 
 RESULT_BYTES_MAX = 6 * 1024 * 1024 + 100

@@ -12,7 +12,6 @@ of a batch links to the creation contexts of all its records.
 from __future__ import annotations
 
 import importlib
-import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -73,8 +72,6 @@ EXPORTERS = {
 }
 LINKS_MAX = 128
 """Maximum links of a batch's span; the SDK has the same limit."""
-# W3C Trace Context, section 3.2: version, trace id, parent id, flags.
-_TRACEPARENT = re.compile(r"^[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$")
 
 
 class TraceContext(NamedTuple):
@@ -151,8 +148,10 @@ class Tracing:
 
     def __init__(self, provider: TracerProvider) -> None:
         from opentelemetry import trace
+        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
         self._trace = trace
+        self._propagator = TraceContextTextMapPropagator()
         self._tracer = provider.get_tracer("sixfold")
 
     @contextmanager
@@ -285,15 +284,9 @@ class Tracing:
         span.set_status(self._trace.StatusCode.ERROR, str(error))
         span.set_attributes(to_span_attributes(error=type(error).__qualname__))
 
-    def _parse_traceparent(self, traceparent: str, tracestate: str = "") -> SpanContext | None:
-        match = _TRACEPARENT.match(traceparent)
-        if match is None:
-            return None
-        flags = self._trace.TraceFlags(int(match[3], 16))
-        state = self._trace.TraceState.from_header([tracestate]) if tracestate else None
-        span_context = self._trace.SpanContext(
-            int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags, trace_state=state
-        )
+    def _parse_traceparent(self, traceparent: str) -> SpanContext | None:
+        context = self._propagator.extract({"traceparent": traceparent})
+        span_context = self._trace.get_current_span(context).get_span_context()
         return span_context if span_context.is_valid else None
 
     def _extract_parent_context(self, parent: cloudevents.Attributes | None) -> Any:
@@ -301,14 +294,8 @@ class Tracing:
 
         Without a valid traceparent, the context is empty. The current span is never used: it did not cause the event.
         """
-        from opentelemetry.context import Context as Empty
-
-        span_context = None if parent is None else self._parse_traceparent(parent.traceparent, parent.tracestate)
-        return (
-            Empty()
-            if span_context is None
-            else self._trace.set_span_in_context(self._trace.NonRecordingSpan(span_context), Empty())
-        )
+        headers = {} if parent is None else {"traceparent": parent.traceparent, "tracestate": parent.tracestate}
+        return self._propagator.extract(headers)
 
 
 def format_traceparent(context: SpanContext) -> str:

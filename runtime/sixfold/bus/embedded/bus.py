@@ -53,8 +53,6 @@ class EmbeddedExporter:
 
 
 _MEMBERS_RETRY_DELAY_S = 0.1
-"""Internal table of each consumer group, with the partition counts of the group's other tables. Functions cannot use
-this name."""
 
 
 class EmbeddedBus:

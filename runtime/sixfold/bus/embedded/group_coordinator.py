@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import apsw
 
-from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.assignment import Subscription, assign_numbers, select_inputs
 from sixfold.bus.base import EARLIEST, LATEST, GroupConflictError
@@ -254,17 +253,15 @@ class Coordinator:
         return self._groups[member.join.group].owns(member.number, partition)
 
     def join(self, session: Session, join: protocol.Join) -> None:
-        """Adds a consumer to its group, and rebalances the group.
+        """Adds a consumer to its group, and rebalances the group. Raises UnknownTopicError and GroupConflictError.
 
         Consumers also join again in this way after another process has become the broker.
         """
         missing = [topic for topic in join.topics if topic not in self._catalog.topics]
         if missing and not join.claims:
-            self._reject(session, join, validation.unknown_topic_error(missing[0]))
-            return
+            raise validation.unknown_topic_error(missing[0])
         if not join.claims and (error := self._find_conflict(join)):
-            self._reject(session, join, error)
-            return
+            raise error
         group = self._groups.setdefault(join.group, Group())
         member = _Member(session, join, self._next_number, set(join.claims))
         self._next_number += 1
@@ -308,11 +305,6 @@ class Coordinator:
         """Whether nobody else has committed for a claimed partition since the member got it."""
         last = self._group_offsets.get_last_commit(join.group, partition)
         return last == join.claims[partition] or (last is not None and last[1] == join.producer)
-
-    def _reject(self, session: Session, join: protocol.Join, error: errors.SixfoldError) -> None:
-        session.push(
-            protocol.Joined(consumer=join.consumer, assigned=[], kind=type(error).__name__, message=str(error))
-        )
 
     def _find_static_member(self, join: protocol.Join) -> _Member | None:
         if join.member is None:

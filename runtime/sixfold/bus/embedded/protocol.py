@@ -120,6 +120,8 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
 VERSION = 15
 """Version of this protocol. Both ends must use the same."""
 TABLES_TABLE = "\0tables"
+"""Internal table of each consumer group, with the partition counts of the group's other tables. Functions cannot use
+this name."""
 OFFSET_METADATA_TABLE = "\0notes"
 """Table with the metadata of committed offsets."""
 
