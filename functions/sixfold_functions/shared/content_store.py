@@ -15,7 +15,7 @@ import io
 import os
 import re
 import tempfile
-from collections.abc import AsyncIterable, AsyncIterator, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -144,7 +144,7 @@ class DirectoryObjects:
             raise ObjectTooLargeError(f"object {digest} has {size} bytes, the limit is {bytes_max}")
         return b"".join([chunk async for chunk in self.open(owner, digest)])
 
-    async def open(self, owner: Owner, digest: str) -> AsyncIterator[bytes]:
+    async def open(self, owner: Owner, digest: str) -> AsyncGenerator[bytes]:
         """Yields the object's content in chunks. Verifies the digest before it yields the last chunk."""
         file = await asyncio.to_thread(self._open, owner, digest)
         with file:
