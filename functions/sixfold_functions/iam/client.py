@@ -57,8 +57,8 @@ from sixfold_functions.iam.directory import (
     open_directory,
     read_directory,
 )
-from sixfold_functions.iam.explain import Explanation, build_session, explain
-from sixfold_functions.iam.policy_check import check_policy, find_action_problem, find_resource_problem, iter_policies
+from sixfold_functions.iam.explain import Explanation, add_resource_policy, build_session, explain, resolve_call
+from sixfold_functions.iam.policy_check import check_policy, iter_policies
 from sixfold_functions.iam.renames import Rename, bind_pipeline_name, check_rename, list_trusted_names, read_kms_keys
 from sixfold_functions.iam.sts import assume_role as assuming
 from sixfold_functions.iam.sts.sessions import (
@@ -102,6 +102,7 @@ __all__ = [
     "SessionKeys",
     "StsError",
     "TokenFileError",
+    "add_resource_policy",
     "associate_profile",
     "assume_role",
     "authorize",
@@ -118,9 +119,7 @@ __all__ = [
     "disassociate_profile",
     "explain",
     "fetch_operator_credentials",
-    "find_action_problem",
     "find_active_ssh_key_id",
-    "find_resource_problem",
     "find_ssh_key_session",
     "format_actor",
     "format_pipeline_arn",
@@ -151,6 +150,7 @@ __all__ = [
     "record_service_session",
     "replicate_agent_credentials",
     "require_profile",
+    "resolve_call",
     "serve_credentials",
     "simulate",
     "to_actor_arn",

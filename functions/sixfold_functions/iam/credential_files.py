@@ -23,7 +23,7 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.tls import trust
-from sixfold_functions.iam.policy_check import SERVICES
+from sixfold_functions.iam.actions import SERVICES
 from sixfold_functions.iam.sts.sessions import Credentials
 
 CREDENTIALS_VARIABLE = "SIXFOLD_CREDENTIALS_FILE"

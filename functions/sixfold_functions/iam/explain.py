@@ -10,12 +10,10 @@ import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam import authorization
+from sixfold_functions.iam import actions, authorization, policy_check
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
 from sixfold_functions.iam.sts import assume_role, sessions
-from sixfold_functions.iam.sts.assume_role import parse_role_name
-from sixfold_functions.shared.policy import condition_keys, trust_policy
+from sixfold_functions.shared.policy import condition_keys, document
 from sixfold_functions.shared.policy import explain as policy_explain
 from sixfold_functions.shared.policy.conditions import Context
 from sixfold_functions.shared.policy.document import Principal, Request
@@ -33,6 +31,13 @@ class Explanation(NamedTuple):
     findings: tuple[Finding, ...]
     missing: tuple[str, ...] = ()
     """Condition keys that the policies use but the request does not have."""
+    is_final: bool = False
+    """Whether it is denied whatever a resource's policy or a grant allows."""
+
+    @property
+    def depends_on(self) -> list[str]:
+        """The condition keys that were not given, and that may reverse the decision."""
+        return policy_explain.list_deciding_keys(self.findings, allowed=self.allowed)
 
 
 def build_session(
@@ -59,6 +64,8 @@ def build_session(
             expires_at_s=int(now_s),
         )
     if kind == "user" and name in directory.users:
+        if tags:
+            raise InvalidEntryError("a user has no session tags; use --condition aws:PrincipalTag/KEY=VALUE")
         user = directory.users[name]
         return sessions.Session(
             access_key_id="",
@@ -77,6 +84,32 @@ def build_session(
     )
 
 
+def resolve_call(directory: Directory, action: str, resource: str, region: str) -> tuple[str, str]:
+    """Returns the action and the resource that a real call is checked for. Raises InvalidEntryError if there is none.
+
+    `*` stands for any resource of the action's type. The id or alias of a KMS key stays as it is.
+    """
+    if problem := policy_check.find_action_problem(action):
+        raise InvalidEntryError(problem)
+    if "*" in action or "?" in action:
+        raise InvalidEntryError(f"the action is {action!r}; expected one action, such as {actions.expand(action)[0]}")
+    [action] = actions.expand(action)
+    types = actions.list_resource_types(action)
+    if resource == "*":
+        return action, resource if actions.NO_RESOURCE in types else policy_check.format_type(types[0], region)
+    if "kms:key/" in types and (":alias/" in resource or not resource.startswith("arn:")):
+        return action, resource
+    if problem := policy_check.find_resource_problem(resource) or policy_check.find_pair_problem(action, resource):
+        raise InvalidEntryError(problem)
+
+    # These calls name an entity without its path, and are checked with it.
+    kind, _, name = resource.removeprefix(f"arn:aws:iam::{ACCOUNT}:").partition("/")
+    entities = {"user": directory.users, "group": directory.groups, "role": directory.roles}.get(kind, {})
+    if action.startswith("iam:") and name in entities:
+        return action, f"arn:aws:iam::{ACCOUNT}:{kind}{entities[name].event.path}{name}"
+    return action, resource
+
+
 def explain(
     directory: Directory,
     caller: authorization.Caller,
@@ -92,7 +125,8 @@ def explain(
     """
     identity_policies, boundary, session_policies = authorization.collect_policies(directory, caller.session)
     role = directory.roles.get(resource.rpartition("/")[2])
-    if action == trust_policy.ASSUME and role is not None:
+    needs_trust = action.startswith("sts:") and ":role/" in resource
+    if needs_trust and role is not None:
         context = {**condition_keys.from_identity_tags(role.event.tags), **context}
     request = Request(action, resource, {**authorization.build_principal_context(directory, caller, now_s), **context})
     granting = [(f"identity policy {named_policy.label}", named_policy.policy) for named_policy in identity_policies]
@@ -108,57 +142,75 @@ def explain(
     findings = policy_explain.evaluate_statements([*granting, *restricting], request, is_unknown)
     missing = tuple(policy_explain.find_missing_keys([*granting, *restricting], request))
     verdict = authorization.simulate(caller, action, resource, context, directory=directory, now_s=now_s)
-    if action != trust_policy.ASSUME:
-        return Explanation(
-            verdict.allowed, _format_reason(verdict.allowed, findings, bool(restricting)), tuple(findings), missing
-        )
-    return _explain_assume_role(directory, caller, resource, context, now_s, findings, missing, is_unknown)
+    own = Explanation(verdict.allowed, _format_reason(verdict, findings), tuple(findings), missing, verdict.denied)
+    if not needs_trust:
+        return own
+    return _explain_assume_role(directory, caller, request._replace(context=context), now_s, own, is_unknown)
 
 
 def _explain_assume_role(
     directory: Directory,
     simulated: authorization.Caller,
-    resource: str,
-    context: Context,
+    request: Request,
     now_s: float,
-    findings: list[Finding],
-    missing: tuple[str, ...],
+    own: Explanation,
     is_unknown: policy_explain.KeyTest,
 ) -> Explanation:
-    overrides = {name: tuple(values) for name, values in context.items()}
+    overrides = {name: tuple(values) for name, values in request.context.items()}
     caller = assume_role.build_session_caller(directory, simulated, now_s)
     caller = caller._replace(
         context={**caller.context, **overrides},
         authorize=functools.partial(authorization.simulate, simulated, directory=directory, now_s=now_s),
     )
-    try:
-        role = directory.roles.get(parse_role_name(resource))
-    except AwsError as rejection:
-        raise InvalidEntryError(rejection.message) from rejection
-    if role is None or role.arn != resource:
-        return Explanation(False, "there is no such role", tuple(findings), missing)
-    account = Principal("AWS", ROOT_ARN)
-    request = Request(trust_policy.ASSUME, resource, caller.context, (*caller.principals, account))
-    findings = [*findings, *policy_explain.evaluate_statements([("trust policy", role.trust)], request, is_unknown)]
-    allowed = assume_role.is_permitted(role, caller, trust_policy.ASSUME, overrides)
-    return Explanation(
-        allowed, _format_reason(allowed, findings, bool(simulated.session.policies)), tuple(findings), missing
-    )
+    role = directory.roles.get(request.resource.rpartition("/")[2])
+    if role is None or role.arn != request.resource:
+        return own._replace(allowed=False, reason="there is no such role")
+    names = [principal.name for principal in caller.principals]
+    arns = document.select_caller_arns(names, simulated.session.principal_id, role.event.trusted_ids)
+    request = request._replace(context=caller.context, principals=[Principal("AWS", arn) for arn in arns])
+    allowed = assume_role.is_permitted(role, caller, request.action, overrides)
+    return add_resource_policy(own, ("trust policy", role.trust), request, is_unknown, allowed=allowed)
 
 
-_RESTRICTING_SOURCES = ("session policy", "permissions boundary")
-"""Policies that only restrict and never allow anything."""
+def add_resource_policy(
+    own: Explanation,
+    named_policy: tuple[str, document.Policy],
+    request: Request,
+    is_unknown: policy_explain.KeyTest,
+    *,
+    allowed: bool,
+) -> Explanation:
+    """Adds a trust policy or a key policy to `own`, which explains the caller's policies.
+
+    `allowed` is the decision of both together. The principals of `request` are the caller's, without the account.
+    """
+    source, _ = named_policy
+    with_account = request._replace(principals=(*request.principals, Principal("AWS", ROOT_ARN)))
+    findings = policy_explain.evaluate_statements([named_policy], with_account, is_unknown)
+    applying = [finding for finding in findings if finding.applies]
+    direct = [finding for finding in policy_explain.evaluate_statements([named_policy], request) if finding.applies]
+    if own.is_final:
+        reason = own.reason
+    elif denying := [finding for finding in applying if finding.effect == "Deny"]:
+        reason = f"{denying[0].statement} of the {source} denies it"
+    elif direct:
+        reason = f"{direct[0].statement} of the {source} allows it"
+    elif applying:
+        delegation = f"{applying[0].statement} of the {source} delegates to the account's policies"
+        reason = f"{own.reason}, and {delegation}" if own.allowed else f"{delegation}, and there {own.reason}"
+    else:
+        reason = f"the {source} neither allows it nor delegates to the account's policies"
+    missing = {*own.missing, *policy_explain.find_missing_keys([named_policy], request)}
+    return Explanation(allowed, reason, (*own.findings, *findings), tuple(sorted(missing)))
 
 
-def _format_reason(allowed: bool, findings: list[Finding], is_restricted: bool) -> str:
-    denying = next((finding for finding in findings if finding.applies and finding.effect == "Deny"), None)
-    if denying is not None:
-        return f"{denying.statement} of {denying.source} denies it"
-    allowing = [
-        finding for finding in findings if finding.applies and not finding.source.startswith(_RESTRICTING_SOURCES)
-    ]
-    if allowed and allowing:
+def _format_reason(verdict: document.Verdict, findings: list[Finding]) -> str:
+    applying = [finding for finding in findings if finding.applies]
+    if denying := [finding for finding in applying if finding.effect == "Deny"]:
+        return f"{denying[0].statement} of {denying[0].source} denies it"
+    if verdict.allowed:
+        allowing = [finding for finding in applying if finding.source.startswith("identity policy")]
         return f"{allowing[-1].statement} of {allowing[-1].source} allows it"
-    if allowing and is_restricted:
-        return "the session policies or the permissions boundary do not allow it"
+    if verdict.source in ("session policy", "permissions boundary"):
+        return f"the {verdict.source} does not allow it"
     return "no statement allows it"

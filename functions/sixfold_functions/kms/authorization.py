@@ -124,9 +124,7 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
     cache = call.service.decision_cache
     is_cached = cache is not None and lookup.key is not None and cache.get(call.caller, (action, lookup.arn))
     if not is_cached and (verdict := _find_denial(call, lookup, action, build_conditions(call, lookup))) is not None:
-        # The ARN of the key would show that the alias exists.
-        resource = key_store.format_arn_prefix(call.region.name) + lookup.alias if lookup.alias else lookup.arn
-        raise _access_denied_error(call, f"kms:{action}", resource, verdict)
+        raise _access_denied_error(call, f"kms:{action}", _describe_key(call, lookup, action), verdict)
     if lookup.key is None:
         if lookup.alias:
             raise AwsError("NotFoundException", f"Alias {lookup.arn} is not found.")
@@ -137,13 +135,23 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
     return key_store.without_expired_material(lookup.key, now_ms)
 
 
+def _describe_key(call: Call, lookup: KeyLookup, action: str) -> str:
+    """Names a key in a denial. Its ARN shows that an alias exists, so the caller's policies must cover that alias."""
+    if not lookup.alias:
+        return lookup.arn
+    alias_arn = key_store.format_arn_prefix(call.region.name) + lookup.alias
+    if lookup.key and call.caller.authorize(f"kms:{action}", alias_arn, build_conditions(call, lookup)).allowed:
+        return lookup.arn
+    return f"the key of {alias_arn}"
+
+
 def authorize_retirement(call: Call, lookup: KeyLookup, *, is_named_in_grant: bool) -> None:
     """Checks the permission for RetireGrant. Raises AwsError.
 
     A principal that the grant names needs no Allow, but an explicit Deny applies to it too.
     """
     action = "kms:RetireGrant"
-    verdict = _evaluate_policies(call, lookup, action, build_conditions(call, lookup))
+    verdict = evaluate_policies(call, lookup, action, build_conditions(call, lookup))
     if verdict.explicit or not (verdict.allowed or is_named_in_grant):
         raise _access_denied_error(call, action, lookup.arn, verdict)
     permissions.report_allowed(action, lookup.arn)
@@ -173,7 +181,7 @@ def _access_denied_error(call: Call, action: str, resource: str, verdict: Verdic
 
 def _find_denial(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict | None:
     """Returns the policy decision that denies `action` on a key; None if policies or a grant allow the action."""
-    verdict = _evaluate_policies(call, lookup, f"kms:{action}", context)
+    verdict = evaluate_policies(call, lookup, f"kms:{action}", context)
     if verdict.allowed and not verdict.conditional and call.service.decision_cache is not None:
         call.service.decision_cache.put(call.caller, (action, lookup.arn), True)
     if verdict.allowed or (
@@ -185,10 +193,10 @@ def _find_denial(call: Call, lookup: KeyLookup, action: str, context: Context) -
 
 def is_allowed_by_policy(call: Call, lookup: KeyLookup, action: str) -> bool:
     """Returns whether policies alone allow the caller to perform `action` on a key. Grants are ignored."""
-    return _evaluate_policies(call, lookup, f"kms:{action}", build_conditions(call, lookup)).allowed
+    return evaluate_policies(call, lookup, f"kms:{action}", build_conditions(call, lookup)).allowed
 
 
-def _evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict:
+def evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict:
     """Returns the combined decision of the caller's own policies and the key policy."""
     identity_verdict = call.caller.authorize(action, lookup.arn, context)
     if identity_verdict.denied or lookup.key is None:
@@ -218,11 +226,17 @@ def find_grants(call: Call, key_id: str, operation: str) -> list[GrantChanged]:
     return [
         grant
         for grant in call.region.grants.get(key_id, {}).values()
-        if grant.grantee in call.caller.get_matching_arns(grant.principal_ids)
-        and operation in grant.operations
+        if is_named(call, grant, operation)
         and (operation not in CONTEXT_OPERATIONS or not grant.context_equals or pairs == grant.context_equals)
         and (operation not in CONTEXT_OPERATIONS or pairs.items() >= grant.context_subset.items())
     ]
+
+
+def is_named(call: Call, grant: GrantChanged, operation: str) -> bool:
+    """Returns whether `grant` gives `operation` to the caller, apart from its constraints."""
+    names = call.caller.get_matching_arns(grant.principal_ids)
+    is_retiring = operation == "RetireGrant" and grant.retiring in names
+    return is_retiring or (grant.grantee in names and operation in grant.operations)
 
 
 CONTEXT_OPERATIONS = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryptTo"}) | {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import configparser
+import itertools
 import json
 import re
 import stat
@@ -12,6 +13,7 @@ from typing import Any
 
 import botocore.session
 import pytest
+from botocore.exceptions import ClientError
 from tests.cloud.iam import principals
 from tests.cloud.iam.principals import ALLOW_ALL, call, rejected
 from tests.cloud.kms.local_system import System
@@ -21,7 +23,7 @@ import sixfold_functions
 from sixfold.cli.main import app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
-from sixfold_functions.iam import development_issuer
+from sixfold_functions.iam import development_issuer, policy_check
 from sixfold_functions.iam.directory import format_issuer_arn, read_directory
 from sixfold_functions.shared.policy import condition_keys
 
@@ -228,6 +230,54 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     assert await get_decision("kms:UpdateAlias", "alias/moved") == "denied"
 
 
+@pytest.mark.slow
+async def test_an_explanation_has_the_decision_of_the_real_call(system: System) -> None:
+    """For each combination of the caller's policy, its boundary, the key policy and a grant, in any spelling."""
+    operator = await principals.operator(system)
+    kms = await principals.operator(system, "kms")
+    allow = {**ALLOW_ALL, "Action": "kms:Encrypt"}
+    elsewhere = principals.document({**ALLOW_ALL, "Action": "iam:GetRole"})
+    boundary = (await call(operator.create_policy, PolicyName="boundary", PolicyDocument=elsewhere))["Policy"]["Arn"]
+    own_policies = {"none": [], "allowed": [allow], "denied": [allow | {"Effect": "Deny"}], "bounded": [allow]}
+    clients = {}
+    for name, statements in own_policies.items():
+        clients[name] = principals.client(system, "kms", await principals.create_user(system, name, *statements))
+    await call(operator.put_user_permissions_boundary, UserName="bounded", PermissionsBoundary=boundary)
+    users = [f"{principals.ACCOUNT}:user/{name}" for name in clients]
+    account = {"AWS": f"{principals.ACCOUNT}:root"}
+    delegates = allow | {"Sid": "Account", "Principal": account}
+    direct = allow | {"Sid": "Direct", "Principal": {"AWS": users}}
+    key_policies = [[], [delegates], [delegates, direct], [delegates, direct | {"Effect": "Deny"}]]
+    spellings = itertools.cycle(["kms:Encrypt", "KMS:Encrypt", "kms:encrypt"])
+    for statements, has_grant in itertools.product(key_policies, (False, True)):
+        managing = {**ALLOW_ALL, "Action": ["kms:Put*", "kms:Create*"], "Principal": account}
+        key = (await call(kms.create_key, Policy=principals.document(managing, *statements)))["KeyMetadata"]["Arn"]
+        for arn, (name, client) in zip(users, clients.items(), strict=True):
+            if has_grant:
+                await call(kms.create_grant, KeyId=key, GranteePrincipal=arn, Operations=["Encrypt"])
+            code, _ = await rejected(client.encrypt, KeyId=key, Plaintext=b"x", DryRun=True)
+            explained = await run_json(system, "iam", "policies", "explain", arn, next(spellings), key)
+            case = (name, statements, has_grant, explained["because"])
+            assert explained["decision"] == ("allowed" if code == "DryRunOperationException" else "denied"), case
+            if direct in statements and name != "denied":
+                assert explained["because"] == "Direct of the key policy allows it", case
+
+
+async def test_an_explanation_is_about_the_resource_of_the_real_call(system: System) -> None:
+    denies = {"iam:GetRole": f"{principals.ACCOUNT}:role/team/*", "kms:CreateKey": "arn:aws:kms:*:*:key/*"}
+    statements = [{"Effect": "Deny", "Action": action, "Resource": resource} for action, resource in denies.items()]
+    await principals.create_user(system, "al", ALLOW_ALL, *statements)
+    role = await principals.create_role(system, "closed", principals.trust("000000000000"), Path="/team/")
+    args = ("iam", "policies", "explain", "user/al")
+    assert await read_decision(system, *args, "iam:GetRole", f"{principals.ACCOUNT}:role/closed") == "denied"
+    assert await read_decision(system, *args, "kms:CreateKey") == "denied"
+    assert await read_decision(system, *args, "STS:assumerole", role) == "allowed"
+    assert await read_decision(system, *args, "sts:TagSession", role) == "denied"  # the trust policy lacks it
+    assert await read_decision(system, *args, "kafka-cluster:ReadData") == "allowed"
+    for call_args in (("kms:*",), ("iam:GetUser", role), ("iam:GetUser", "--tag", "a=b")):
+        assert (await run_command(system, *args, *call_args)).exit_code == 2
+
+
 async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System) -> None:
     tagged = {"StringEquals": {"aws:ResourceTag/team": "risk", "iam:ResourceTag/team": "risk"}}
     tagged["Null"] = {"iam:ResourceTag/other": "true"}
@@ -275,8 +325,25 @@ async def test_a_deny_that_never_applies_is_named(system: System, tmp_path: Path
     assert (checked.exit_code, checked.stdout.count("never applies")) == (1, len(parts))
 
 
+async def test_a_statement_on_an_alias_is_reported_and_the_denial_names_the_key(system: System, tmp_path: Path) -> None:
+    kms = await principals.operator(system, "kms")
+    key = (await call(kms.create_key))["KeyMetadata"]["Arn"]
+    await call(kms.create_alias, AliasName="alias/stash", TargetKeyId=key)
+    alias = key.partition("key/")[0] + "alias/stash"
+    user = await principals.create_user(system, "al")
+    path = tmp_path / "policy.json"
+    for effect in ("Deny", "Allow"):
+        path.write_text(json.dumps({"Statement": {"Effect": effect, "Action": "kms:Encrypt", "Resource": alias}}))
+        stored = await run_command(system, "iam", "users", "put-policy", "al", "stash", str(path))
+        checked = await run_command(system, "iam", "policies", "check", "--json")
+        assert ("kms:ResourceAliases" in stored.stderr, "kms:ResourceAliases" in checked.stdout) == (True, True)
+        with pytest.raises(ClientError) as denial:
+            await call(principals.client(system, "kms", user).encrypt, KeyId="alias/stash", Plaintext=b"x")
+        assert f"on resource: {key if effect == 'Allow' else f'the key of {alias}'} " in str(denial.value)
+
+
 async def test_the_policy_check_knows_each_action_in_the_code() -> None:
     sources = (path.read_text() for path in Path(sixfold_functions.__file__).parent.rglob("*.py"))
-    pattern = re.compile(r'"((?:sixfold|iam|sts|kms|code[a-z]+):[A-Z]\w+)"')
+    pattern = re.compile(r'"((?:sixfold|iam|sts|kms|sns|s3|kafka-cluster|code[a-z]+):[A-Z]\w+)"')
     actions = {name for source in sources for name in pattern.findall(source)} - set(condition_keys.NAMES)
-    assert {action for action in actions if iam.find_action_problem(action)} == {"kms:ReEncrypt"}
+    assert {action for action in actions if policy_check.find_action_problem(action)} == {"kms:ReEncrypt"}

@@ -43,8 +43,8 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the user or role.")]
 PolicyArgument = Annotated[str, typer.Argument(help="Name of the policy.")]
 
 
-def warn_about_denies(text: str) -> None:
-    """Prints a warning for each part of a Deny in the valid permission policy `text` that can never apply."""
+def warn_about_statements(text: str) -> None:
+    """Prints a warning for each statement, or part of a Deny, in the valid permission policy `text` that can never apply."""
     for problem in policy_check.check_policy(document.parse_permission_policy(text)):
         typer.echo(f"warning: {problem}", err=True)
 
@@ -84,7 +84,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
     ) -> Result:
         text = read_document(file, "the policy")
         await call_iam(ctx, f"put_{noun}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
-        warn_about_denies(text)
+        warn_about_statements(text)
         summary = {member: name, "PolicyName": policy}
         return Result(summary, f"Policy {policy} of {noun} {name} is stored.")
 

@@ -121,7 +121,7 @@ async def create(
     )["Role"]
     if policy_text is not None:
         await call_iam(ctx, "put_role_policy", RoleName=name, PolicyName="own", PolicyDocument=policy_text)
-        common.warn_about_denies(policy_text)
+        common.warn_about_statements(policy_text)
     if for_instances:
         await call_iam(ctx, "create_instance_profile", InstanceProfileName=name)
         await call_iam(ctx, "add_role_to_instance_profile", InstanceProfileName=name, RoleName=name)

@@ -1,11 +1,11 @@
-"""`sixfold iam policies`: shows which policy statement allows or denies a call, and which can deny nothing."""
+"""`sixfold iam policies`: shows which policy statement allows or denies a call, and which can never apply."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import typer
 from rich.console import Group
@@ -26,7 +26,6 @@ from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.cli.keys import parse_pairs
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import TOPICS
-from sixfold_functions.shared.policy import explain as policy_explain
 from sixfold_functions.shared.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
 from sixfold_functions.shared.policy.document import (
     MalformedPolicyError,
@@ -61,24 +60,6 @@ _DERIVED_KEYS = ("kms:encryptioncontext", "kms:requestalias", "kms:resourcealias
 """Prefixes of those among them that follow from the command's arguments, also if they have no value."""
 
 
-class Explanation(NamedTuple):
-    """Whether a caller may perform an action on a resource, with the reason and the policy statements."""
-
-    allowed: bool
-    reason: str
-    principal: str
-    action: str
-    resource: str
-    findings: Sequence[Finding]
-    missing: Sequence[str]
-    """Condition keys that the policies use but the request does not have."""
-
-    @property
-    def depends_on(self) -> list[str]:
-        """The condition keys that were not given, and that may reverse the decision."""
-        return policy_explain.list_deciding_keys(self.findings, allowed=self.allowed)
-
-
 def _is_unknown(key: str, *, known_keys: Collection[str], has_resource_tags: bool) -> bool:
     """Returns whether a real call may have a value for the condition key `key` that the explanation lacks."""
     name = fold(key)
@@ -87,16 +68,6 @@ def _is_unknown(key: str, *, known_keys: Collection[str], has_resource_tags: boo
     if name.startswith(tuple(map(fold, RESOURCE_TAG_FAMILIES))):
         return not has_resource_tags
     return name.startswith(_CALL_KEYS)
-
-
-def _check_call(action: str, resource: str) -> None:
-    """Raises UsageError if no call has `action` or `resource`. A Deny would not match them."""
-    if problem := identity.find_action_problem(action):
-        raise errors.UsageError(problem)
-    if action.startswith("kms:") and not resource.startswith("arn:"):
-        return  # the id or alias of a key
-    if problem := identity.find_resource_problem(resource):
-        raise errors.UsageError(problem)
 
 
 def explain_call(
@@ -110,32 +81,21 @@ def explain_call(
     *,
     region: str,
     now_s: float,
-) -> Explanation:
-    """Explains why `session` may or may not do `action` on `resource`.
+) -> tuple[str, identity.Explanation]:
+    """Explains why `session` may or may not do `action` on `resource`. Also returns the ARN of that resource.
 
     `pairs` is the encryption context. `context` sets the values of policy condition keys, and overrides the values that
     a real request would have. Raises InvalidEntryError, or AwsError if the resource is invalid.
     """
     service, _, operation = action.partition(":")
     simulated = identity.Caller.without_connection(session, region if service == "kms" else "")
-    caller_arn = identity.format_session_arn(session)
-    is_alias_operation = operation in ALIAS_OPERATIONS and "alias/" in resource
-    if is_alias_operation and not resource.startswith("arn:"):
-        resource = key_store.format_arn_prefix(region) + resource
-    if service != "kms" or resource == "*" or is_alias_operation:
-        is_unknown = functools.partial(_is_unknown, known_keys=context, has_resource_tags=action == "sts:AssumeRole")
-        identity_explanation = identity.explain(directory, simulated, action, resource, context, now_s, is_unknown)
-        return Explanation(
-            identity_explanation.allowed,
-            identity_explanation.reason,
-            caller_arn,
-            action,
-            resource,
-            identity_explanation.findings,
-            identity_explanation.missing,
-        )
+    if service != "kms" or resource.endswith("*") or (operation in ALIAS_OPERATIONS and "alias/" in resource):
+        if resource.startswith("alias/"):
+            resource = key_store.format_arn_prefix(region) + resource
+        is_unknown = functools.partial(_is_unknown, known_keys=context, has_resource_tags=service == "sts")
+        return resource, identity.explain(directory, simulated, action, resource, context, now_s, is_unknown)
     caller = Caller(
-        arn=caller_arn,
+        arn=identity.format_session_arn(session),
         kind="",
         role=session.role,
         issuer="",
@@ -151,7 +111,7 @@ def explain_call(
     )
     parameters = {"EncryptionContext": dict(pairs), "KeyId": resource}
     call = Call(
-        operation,
+        "ReEncrypt" if operation.startswith("ReEncrypt") else operation,
         parameters,
         store.get_region(region),
         caller,
@@ -160,75 +120,25 @@ def explain_call(
         ),
     )
     lookup = authorization.find(call, resource)
+    if call.operation not in authorization.ALIAS_OPERATIONS:  # the real call has the key's id
+        lookup = lookup._replace(alias="")
     request_context = {**condition_keys.build_conditions(call, lookup), **context}
     is_unknown = functools.partial(_is_unknown, known_keys=request_context, has_resource_tags=True)
-    identity_explanation = identity.explain(
-        directory, simulated, action, lookup.arn, request_context, now_s, is_unknown
-    )
+    own = identity.explain(directory, simulated, action, lookup.arn, request_context, now_s, is_unknown)
     if lookup.key is None:
-        return Explanation(
-            False,
-            "there is no such key",
-            caller_arn,
-            action,
-            lookup.arn,
-            identity_explanation.findings,
-            identity_explanation.missing,
-        )
-    policy = authorization.get_key_policy(lookup.key)
-    root = Principal("AWS", authorization.ROOT_ARN)
-    names = (*(Principal("AWS", arn) for arn in caller.get_matching_arns(lookup.key.principal_ids)), root)
-    request = Request(action, lookup.arn, {**request_context, **caller.context}, names)
-    key_findings = policy_explain.evaluate_statements([("key policy", policy)], request, is_unknown)
+        return lookup.arn, own._replace(allowed=False, reason="there is no such key")
+
+    principals = [Principal("AWS", arn) for arn in caller.get_matching_arns(lookup.key.principal_ids)]
+    request = Request(action, lookup.arn, {**request_context, **caller.context}, principals)
+    named_policy = ("key policy", authorization.get_key_policy(lookup.key))
+    verdict = authorization.evaluate_policies(call, lookup, action, request_context)
+    by_policy = identity.add_resource_policy(own, named_policy, request, is_unknown, allowed=verdict.allowed)
     grants = authorization.find_grants(call, lookup.key.key_id, operation)
-    findings = [
-        *identity_explanation.findings,
-        *key_findings,
-        *(Finding("grant", grant.grant_id, "Allow", True) for grant in grants),
-    ]
-    missing = sorted(
-        {*identity_explanation.missing, *policy_explain.find_missing_keys([("key policy", policy)], request)}
-    )
-    by_policy = authorization.is_allowed_by_policy(call, lookup, operation)
-    denied = caller.authorize(action, lookup.arn, request_context).denied or any(
-        finding.applies and finding.effect == "Deny" for finding in key_findings
-    )
-    allowed = by_policy or (bool(grants) and not denied)
-    return Explanation(
-        allowed,
-        _format_reason(allowed, identity_explanation, key_findings, findings),
-        caller_arn,
-        action,
-        lookup.arn,
-        findings,
-        missing,
-    )
-
-
-def _format_reason(
-    allowed: bool,
-    identity_explanation: identity.Explanation,
-    key_findings: Sequence[Finding],
-    findings: Sequence[Finding],
-) -> str:
-    for finding in findings:
-        if finding.applies and finding.effect == "Deny":
-            return f"{finding.statement} of {finding.source} denies it"
-    key = next((finding for finding in key_findings if finding.applies), None)
-    grant = next((finding for finding in findings if finding.source == "grant"), None)
-    if allowed and identity_explanation.allowed and key is not None:
-        return (
-            f"{identity_explanation.reason}, and {key.statement} of the key policy delegates to the account's policies"
-        )
-    if allowed and key is not None and grant is None:
-        return f"{key.statement} of the key policy allows it"
-    if allowed and grant is not None:
-        return f"the grant {grant.statement} allows it"
-    if identity_explanation.allowed and key is None:
-        return f"{identity_explanation.reason}, but the key policy neither allows it nor delegates to the account's policies"
-    if key is not None:
-        return f"{key.statement} of the key policy delegates to the account's policies, and there {identity_explanation.reason}"
-    return "neither a policy of the caller, nor the key policy, nor a grant allows it"
+    findings = (*by_policy.findings, *(Finding("grant", grant.grant_id, "Allow", True) for grant in grants))
+    is_final = verdict.explicit if operation == "RetireGrant" else verdict.denied
+    if grants and not verdict.allowed and not is_final:
+        by_policy = by_policy._replace(allowed=True, reason=f"the grant {grants[0].grant_id} allows it")
+    return lookup.arn, by_policy._replace(findings=findings)
 
 
 app = typer.Typer(
@@ -267,7 +177,6 @@ async def explain(
 
     Example:  sixfold iam policies explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
-    _check_call(action, resource)
     session_policies = () if session_policy is None else (_read_policy(session_policy),)
     await process.require_bus().create_topics(TOPICS)
     directory = await identity.read_directory(process)
@@ -277,7 +186,9 @@ async def explain(
         session = identity.build_session(
             directory, principal, now_s, tags=parse_pairs("--tag", tag), policies=session_policies
         )
-        explanation = explain_call(
+        region = resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region
+        action, resource = identity.resolve_call(directory, action, resource, region)
+        resource, explanation = explain_call(
             directory,
             store,
             session,
@@ -288,17 +199,19 @@ async def explain(
                 for name, value in parse_pairs("--condition", condition).items()
             },
             parse_pairs("--context", context),
-            region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
+            region=region,
             now_s=now_s,
         )
     except (identity.InvalidEntryError, AwsError) as error:
         raise errors.UsageError(str(error)) from error
-    return Result(_to_json(explanation), _render(explanation), exit_code=1 if explanation.depends_on else 0)
+    call = {"principal": identity.format_session_arn(session), "action": action, "resource": resource}
+    view = _render(explanation, " ".join(call.values()))
+    return Result(_to_json(explanation, call), view, exit_code=1 if explanation.depends_on else 0)
 
 
 @command(app)
 async def check(process: Process) -> Result:
-    """Find the parts of Deny statements that can never apply, such as a misspelled action.
+    """Find statements, and parts of Deny statements, that can never apply, such as a misspelled action.
 
     Reads the permission policies of all users, groups and roles, your managed policies, and the key policies. The exit
     code is 1 if it finds any.
@@ -306,15 +219,16 @@ async def check(process: Process) -> Result:
     Example:  sixfold iam policies check
     """
     await process.require_bus().create_topics(TOPICS)
-    policies = list(identity.iter_policies(await identity.read_directory(process)))
-    policies += [(f"key {key.key_id}", parse_key_policy(key.policy)) for key in await identity.read_kms_keys(process)]
-    rows = [
-        {"policy": label, "problem": problem} for label, policy in policies for problem in identity.check_policy(policy)
-    ]
+    policies = identity.iter_policies(await identity.read_directory(process))
+    checked = [(label, identity.check_policy(policy)) for label, policy in policies]
+    for key in await identity.read_kms_keys(process):
+        problems = identity.check_policy(parse_key_policy(key.policy), key_store.format_key_arn(key))
+        checked.append((f"key {key.key_id}", problems))
+    rows = [{"policy": label, "problem": problem} for label, problems in checked for problem in problems]
     lines = [Text(f"{row['policy']}: {row['problem']}") for row in rows]
     return Result(
         rows,
-        Group(*lines) if rows else "No Deny with a part that can never apply was found.",
+        Group(*lines) if rows else "Nothing that can never apply was found.",
         exit_code=1 if rows else 0,
     )
 
@@ -330,22 +244,20 @@ def _read_policy(path: Path) -> str:
     return text
 
 
-def _format_decision(explanation: Explanation) -> tuple[str, str]:
+def _format_decision(explanation: identity.Explanation) -> tuple[str, str]:
     """Returns the decision and its reason."""
     if keys := explanation.depends_on:
         return "undecided", f"it depends on {', '.join(keys)}; add --condition KEY=VALUE, or KEY= for no value"
     return "allowed" if explanation.allowed else "denied", explanation.reason
 
 
-def _to_json(explanation: Explanation) -> dict[str, Any]:
+def _to_json(explanation: identity.Explanation, call: Mapping[str, str]) -> dict[str, Any]:
     decision, reason = _format_decision(explanation)
     return {
         "decision": decision,
         "because": reason,
         "depends_on": explanation.depends_on,
-        "principal": explanation.principal,
-        "action": explanation.action,
-        "resource": explanation.resource,
+        **call,
         "statements": [
             {
                 "source": finding.source,
@@ -361,7 +273,7 @@ def _to_json(explanation: Explanation) -> dict[str, Any]:
     }
 
 
-def _render(explanation: Explanation) -> Group:
+def _render(explanation: identity.Explanation, call: str) -> Group:
     table = Table("policy", "statement", "effect", "applies", "why not")
     for finding in explanation.findings:
         if finding.depends_on:
@@ -382,7 +294,7 @@ def _render(explanation: Explanation) -> Group:
     color = {"allowed": "green", "denied": "red", "undecided": "yellow"}[decision]
     lines = [
         Text.assemble((decision, f"bold {color}"), f": {reason}."),
-        Text(f"{explanation.principal} {explanation.action} {explanation.resource}"),
+        Text(call),
     ]
     if explanation.missing:
         lines.append(

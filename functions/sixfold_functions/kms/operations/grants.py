@@ -235,10 +235,10 @@ def retire_grant(call: Call) -> Outcome:
     """
     grant = _find_grant(call)
     key = call.region.keys[grant.key_id]
-    names = call.caller.get_matching_arns(grant.principal_ids)
-    is_grantee = grant.grantee in names and "RetireGrant" in grant.operations
     lookup = call.region.find(grant.key_id)
-    authorization.authorize_retirement(call, lookup, is_named_in_grant=grant.retiring in names or is_grantee)
+    authorization.authorize_retirement(
+        call, lookup, is_named_in_grant=authorization.is_named(call, grant, "RetireGrant")
+    )
     authorization.check_state(call.operation, key)
     authorization.check_dry_run(call)
     return Outcome({}, key_store.format_key_arn(key), (replace(grant, retired=True),))

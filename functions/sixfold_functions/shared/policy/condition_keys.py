@@ -148,6 +148,9 @@ def to_canonical_name(name: str) -> str:
 
     Returns unknown names unchanged.
     """
+    for family in FAMILIES:
+        if _is_in_family(fold(name), fold(family)):
+            return family + name[len(family) :]
     return _NAMES.get(fold(name), name)
 
 
