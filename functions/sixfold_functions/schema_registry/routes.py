@@ -338,7 +338,9 @@ class _Api:
         state = await self.store.read()
         candidate = subject_rules.parse_schema(state, request.body)
         version = request.get_path_param("version")
-        against = [subject_rules.get_version(state, request.subject, version)] if version else None
+        # As at Confluent, each schema is compatible with the latest version of a subject that has none.
+        is_first = version in subject_rules.LATEST and not state.versions(request.subject)
+        against = [subject_rules.get_version(state, request.subject, version)] if version and not is_first else None
         violations = subject_rules.find_violations(state, request.subject, candidate, against)
         return {"is_compatible": not violations, **({"messages": violations} if request.get_flag("verbose") else {})}
 

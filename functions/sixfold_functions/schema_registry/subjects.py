@@ -144,6 +144,7 @@ class RegistryState:
 
 SCHEMA_TYPES = ("AVRO", "JSON", "PROTOBUF")
 MODES = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
+LATEST = ("latest", "-1")
 VERSION_MAX = 2**31 - 1
 SUBJECT_CHARS_MAX = 1_000
 """Enough for a topic name (at most 249 characters in Kafka) and the full name of a record."""
@@ -422,7 +423,7 @@ def get_version(state: RegistryState, subject: str, version: str, *, deleted: bo
     Raises RejectedError if there is no such version.
     """
     versions = state.versions(subject, deleted=deleted)
-    if version in ("latest", "-1"):
+    if version in LATEST:
         newest = state.versions(subject) or versions
         if not newest:
             raise errors.subject_not_found_error(subject)

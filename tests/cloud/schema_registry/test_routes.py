@@ -36,6 +36,7 @@ async def test_confluents_client_registers_finds_checks_and_deletes(registry: Ru
     one, two, needed = (Schema(json.dumps(schema), "AVRO") for schema in (V1, V2, NEEDED))
 
     def use(client: Any) -> None:
+        assert client.test_compatibility("a", one) is True  # the subject is new
         first = client.register_schema_full_response("a", one)
         second = client.register_schema("a", two, normalize_schemas=True)
         assert (client.get_schema_types(), client.get_contexts()) == (["AVRO", "JSON", "PROTOBUF"], ["."])
@@ -51,6 +52,7 @@ async def test_confluents_client_registers_finds_checks_and_deletes(registry: Ru
         assert client.get_mode("a") == "READONLY"
         client.delete_mode("a")
         assert client.delete_subject("a", permanent=False) == [1, 2]
+        assert client.test_compatibility("a", needed) is True
 
     with SchemaRegistryClient({"url": registry.url, "basic.auth.user.info": f"anyone:{registry.token}"}) as client:
         await asyncio.to_thread(use, client)  # it blocks, and the registry runs in this loop
