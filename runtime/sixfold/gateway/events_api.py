@@ -11,6 +11,7 @@ import asyncio
 import base64
 import binascii
 import datetime
+import decimal
 import functools
 import urllib.parse
 from collections.abc import Mapping
@@ -29,7 +30,7 @@ from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.schema_registry import RegistryError, SchemaUnavailableError, resolver
-from sixfold_events import DecodeError, Event, cloudevents, json_format
+from sixfold_events import DecodeError, Event, cloudevents, json_format, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
@@ -41,11 +42,22 @@ AVRO = ("application/avro", "avro/binary")
 EVENTS_MAX = 10_000
 """Maximum number of events per batch. Usually the body limit of 8 MiB is reached first."""
 _ATTRIBUTE_CHARS_MAX = 1024
+_ATTRIBUTE_BYTES_MAX = 12 * _ATTRIBUTE_CHARS_MAX + 2
+"""In JSON, a character takes up to twelve bytes."""
+_INLINE_BYTES_MAX = 64 * 1024
+"""More data is decoded in a thread, so that the gateway serves other requests meanwhile."""
+_YIELD_EVENTS = 16
 _PUBLISH_WAIT_S = 900.0
 """Only a bound for requests that a quota holds back. The bus fails a publish that makes no progress much earlier."""
 _REQUIRED = ("id", "source", "type", "specversion")
 _Types = dict[str, tuple[type[Event], bus.TopicSpec | None]]
 """The class and the topic of each event type in one request."""
+_Members = Mapping[str, Any]
+"""The members of a CloudEvent. A `msgspec.Raw` is JSON that is not parsed yet, because its size is checked first."""
+
+
+class _Object(msgspec.Struct, gc=False):
+    """Any JSON object. It takes the least memory, to count the events of a batch."""
 
 
 def routes(gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi) -> list[Route]:
@@ -81,25 +93,32 @@ class EventsApi:
         body = request.scope["read_body"] = await request.body()  # the request may be forwarded
         types: _Types = {}
         if media == BATCH:
-            batch = enumerate(_parse_batch(body))
-            return [await self._to_record(cloud_event, types, index) for index, cloud_event in batch]
+            records = []
+            for index, text in enumerate(_split_batch(body)):
+                records.append(await self._to_record(_parse_structured_mode(text), types, index))
+                if index % _YIELD_EVENTS == 0:
+                    await asyncio.sleep(0)
+            return records
         if media == STRUCTURED:
             return [await self._to_record(_parse_structured_mode(body), types)]
         if media in (JSON, *AVRO, ""):
             return [await self._to_record(_parse_binary_mode(request, media, body), types)]
         raise Problem(415, f"content type {media!r}: expected {JSON}, {AVRO[0]}, {STRUCTURED} or {BATCH}")
 
-    async def _to_record(
-        self, cloud_event: Mapping[str, Any], types: _Types, index: int | None = None
-    ) -> bus.NewRecord:
+    async def _to_record(self, members: _Members, types: _Types, index: int | None = None) -> bus.NewRecord:
         """Checks and encodes a CloudEvent. Raises a Problem that names the field, and the event's `index` in a batch."""
         try:
+            cloud_event = {name: _parse_member(name, value) for name, value in members.items()}
             attributes = parse_attributes(cloud_event, self._process.clock)
             if attributes.type not in types:
                 types[attributes.type] = await self._find_type(attributes.type)
             cls, spec = types[attributes.type]
             decode = functools.partial(decode_data, cloud_event, cls, self._process.registry)
-            event = await resolver.decode_with_lookup(self._process, decode)
+            if len(cloud_event.get("data", b"")) > _INLINE_BYTES_MAX:
+                await self._check_size(cloud_event["data"], cls.__event__.topic, spec)
+                event = await asyncio.to_thread(decode)
+            else:
+                event = await resolver.decode_with_lookup(self._process, decode)
             return await self._encode(event, attributes, spec, released.build_headers(event, cloud_event.get("data")))
         except (AmbiguousTypeError, UnknownNameError, released.StoredTypeError) as error:
             raise _field_error(422, str(error), "type", index) from error
@@ -109,6 +128,18 @@ class EventsApi:
             raise _field_error(422, error.reason, error.field, index) from error
         except (DecodeError, SchemaUnavailableError) as error:
             raise _field_error(422, f"not an Avro body in base64: {error}", "data_base64", index) from error
+
+    async def _check_size(self, data: msgspec.Raw, topic: str, spec: bus.TopicSpec | None) -> None:
+        """Raises EventTooLargeError if `data` cannot fit its topic: each value of it takes at least a byte."""
+        size_min = bytes(data).count(b",")
+        spec = spec or bus.TopicSpec(name=topic)
+        if size_min > spec.record_bytes_max:
+            limit = (await self._bus.topics([topic])).get(topic, spec).record_bytes_max  # it may allow more
+            if size_min > limit:
+                raise publisher.EventTooLargeError(
+                    f"the event has more than {size_min:,} bytes, topic {topic} allows {limit:,}; store the content "
+                    "elsewhere and publish a reference to it"
+                )
 
     async def _find_type(self, name: str) -> tuple[type[Event], bus.TopicSpec | None]:
         """Returns the class and the topic of an event type of the catalog, or else of a released application."""
@@ -177,8 +208,11 @@ def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> clo
     )
 
 
-def decode_data(cloud_event: Mapping[str, Any], cls: type[Event], registry: TypeRegistry) -> Event:
-    """Decodes a CloudEvent's `data` (JSON) or `data_base64` (Avro in the Confluent wire format)."""
+def decode_data(cloud_event: dict[str, Any], cls: type[Event], registry: TypeRegistry) -> Event:
+    """Decodes a CloudEvent's `data` (JSON) or `data_base64` (Avro in the Confluent wire format).
+
+    Replaces the text of `data` by its parsed form.
+    """
     if "data" in cloud_event and "data_base64" in cloud_event:
         raise EventDataError("expected either data or data_base64, found both", field="data")
     if "data_base64" in cloud_event:
@@ -190,26 +224,32 @@ def decode_data(cloud_event: Mapping[str, Any], cls: type[Event], registry: Type
             raise EventDataError(f"not an Avro body in base64: {error}", field="data_base64") from error
     if "data" not in cloud_event:
         raise EventDataError(f"required: the fields of {cloud_event['type']}", field="data")
+    cloud_event["data"] = _parse_json(cloud_event["data"], is_exact=_has_decimals(cls))
     try:
         return json_format.convert(cls, cloud_event["data"])
     except EventDataError as error:
         raise EventDataError(error.reason, field=f"data.{error.field}" if error.field else "data") from error
 
 
-def _parse_batch(body: bytes) -> list[dict[str, Any]]:
-    cloud_events = _parse_json(body)
-    if not isinstance(cloud_events, list) or not all(isinstance(cloud_event, dict) for cloud_event in cloud_events):
-        raise Problem(400, f"{BATCH}: expected an array of CloudEvents")
-    if len(cloud_events) > EVENTS_MAX:
-        raise Problem(413, f"a batch may have {EVENTS_MAX:,} events, found {len(cloud_events):,}")
-    return cloud_events
+def _split_batch(body: bytes) -> list[msgspec.Raw]:
+    expected = f"{BATCH}: expected an array of CloudEvents"
+    count = len(_decode(body, list[_Object], expected))
+    if count > EVENTS_MAX:
+        raise Problem(413, f"a batch may have {EVENTS_MAX:,} events, found {count:,}")
+    return _decode(body, list[msgspec.Raw], expected)
 
 
-def _parse_structured_mode(body: bytes) -> dict[str, Any]:
-    cloud_event = _parse_json(body)
-    if not isinstance(cloud_event, dict):
-        raise Problem(400, f"{STRUCTURED}: expected one CloudEvent as an object")
-    return cloud_event
+def _parse_structured_mode(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
+    return _decode(text, dict[str, msgspec.Raw], f"{STRUCTURED}: expected one CloudEvent as an object")
+
+
+def _decode[T](text: bytes | msgspec.Raw, shape: type[T], expected: str) -> T:
+    try:
+        return msgspec.json.decode(text, type=shape)
+    except msgspec.ValidationError as error:
+        raise Problem(400, expected) from error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Problem(400, f"the body is {json_format.to_decode_error(error, bytes(text)).reason}") from error
 
 
 def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, Any]:
@@ -229,13 +269,28 @@ def _parse_binary_mode(request: Request, media: str, body: bytes) -> dict[str, A
     if media in AVRO:
         cloud_event["data_base64"] = base64.b64encode(body).decode()
     else:
-        cloud_event["data"] = _parse_json(body)
+        cloud_event["data"] = msgspec.Raw(body)
     return cloud_event
 
 
-def _parse_json(body: bytes) -> Any:
+@functools.lru_cache(maxsize=1024)
+def _has_decimals(cls: type[Event]) -> bool:
+    return models.contains(cls, decimal.Decimal)
+
+
+def _parse_member(name: str, value: Any) -> Any:
+    """Parses each member of a CloudEvent but `data`. Raises EventDataError for one that is too large."""
+    if name == "data" or not isinstance(value, msgspec.Raw):
+        return value
+    is_base64 = name == "data_base64" and memoryview(value)[:1] == b'"'
+    if len(value) > _ATTRIBUTE_BYTES_MAX and not is_base64:
+        raise EventDataError(f"expected at most {_ATTRIBUTE_CHARS_MAX} characters", field=name)
+    return _parse_json(value)
+
+
+def _parse_json(text: msgspec.Raw, *, is_exact: bool = False) -> Any:
     try:
-        return json_format.parse(body, is_exact=True)
+        return json_format.parse(bytes(text), is_exact=is_exact)
     except json_format.JsonError as error:
         raise Problem(400, f"the body is {error.reason}") from error
 

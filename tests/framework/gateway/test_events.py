@@ -14,7 +14,7 @@ from tests.support.records import read_all
 
 from sixfold import bus, errors
 from sixfold.catalog import SAMPLES
-from sixfold_events import Event, avro
+from sixfold_events import Event, avro, json_format
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 
@@ -167,6 +167,24 @@ async def test_a_request_that_is_not_a_cloudevent_is_rejected(
     response = await post(gateway, body, media)
     assert response.status_code == status
     assert response.json()["detail"]
+
+
+async def test_limits_are_checked_before_the_data_is_parsed(gateway: RunningGateway) -> None:
+    numbers = [1.5] * 1_100_000
+    requests = [
+        (event(data={**SAMPLE, "x": numbers}), STRUCTURED, 413),
+        ([event(data={**SAMPLE, "x": numbers})], BATCH, 413),
+        ({**SAMPLE, "x": numbers}, "application/json", 413),
+        (event(x=numbers), STRUCTURED, 422),
+        (event(data=None, data_base64=numbers), STRUCTURED, 422),
+        ([{"x": [1.5]}] * 10_001, BATCH, 413),
+    ]
+    with mock.patch.object(json_format, "parse", wraps=json_format.parse) as parse:
+        for body, media, status in requests:
+            assert (await post(gateway, body, media, **BINARY)).status_code == status
+    assert max(len(call.args[0]) for call in parse.call_args_list) < 100
+    assert (await post(gateway, event(data={**SAMPLE, "ref": "," * 900_000}), STRUCTURED)).status_code == 200
+    await read_new_records(gateway, 1)
 
 
 @pytest.mark.parametrize("media", [STRUCTURED, BATCH, "application/json"])
