@@ -16,7 +16,7 @@ capability = Capability(
         Store("topic", "kms.keys", "one record for each key, alias and grant"),
         Store("topic", "kms.audit", "about 8 MiB; older records move to the archive"),
         Store("topic", "kms.audit.checkpoints", "those of the records in kms.audit"),
-        Store("table", "kms.serve/state", "the changes of the last 10 minutes"),
+        Store("table", "kms.serve/state", "the requests of the last 11 minutes"),
         Store("table", "kms.checkpoint/trees", "one small row for each audit chain"),
     ),
     handlers="sixfold_functions.kms.handlers",

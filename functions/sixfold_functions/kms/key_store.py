@@ -217,6 +217,17 @@ class KeyStore:
             self.changes += not isinstance(event, KeyUsed)
             self._regions.setdefault(event.region, Region(event.region)).apply(event)
 
+    def has_result(self, change: KeyChanged | AliasChanged | GrantChanged) -> bool:
+        """Returns whether the key, alias or grant is in the state that `change` gives it."""
+        region = self.get_region(change.region)
+        match change:
+            case KeyChanged():
+                return region.keys.get(change.key_id) == (None if change.state == DELETED else change)
+            case AliasChanged():
+                return region.aliases.get(change.alias) == (change if change.key_id else None)
+            case GrantChanged():
+                return region.grants.get(change.key_id, {}).get(change.grant_id) == (None if change.retired else change)
+
     def with_events(self, events: Iterable[object]) -> KeyStore:
         """Returns a copy of this store with `events` applied."""
         store = KeyStore()

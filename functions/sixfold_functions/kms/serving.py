@@ -56,8 +56,10 @@ async def perform(
     row_key = _build_result_key(request, caller)
     if request.idempotency_key and (stored := await results.get(row_key)):
         return Outcome(aws_json.parse_result(request.operation, stored.result), stored.arn)
-    outcome = await engine.perform(request, parameters, caller, await uncommitted_changes.list_changes(ctx))
-    uncommitted_changes.add(outcome.changes, ctx)
+    await engine.catch_up(0.0)
+    recent = await uncommitted_changes.list_changes(ctx, engine.key_store)
+    outcome = await engine.perform(request, parameters, caller, recent)
+    uncommitted_changes.add(outcome.changes, recent, ctx)
     if request.idempotency_key:
         result = aws_json.encode_result(request.operation, outcome.result)
         results.put(row_key, StoredResult(result, outcome.arn), ttl_s=REQUEST_TTL_S)
