@@ -94,6 +94,8 @@ class OperationContext(NamedTuple):
     """Cache of authorization results."""
     identify: policies.Identify = lambda _: ""
     """Returns the unique id of the principal with this ARN."""
+    request_digest: bytes = b""
+    """Identifies a request on the bus. After a crash on Kafka, it can be handled again."""
 
 
 class Call(NamedTuple):

@@ -187,7 +187,7 @@ def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller
     """Performs an authenticated request. Raises AwsError."""
     check_request(request)
     region = service.key_store.get_region(request.region)
-    call = Call(request.operation, parameters, region, caller, service)
+    call = Call(request.operation, parameters, region, caller, service._replace(request_digest=digest(request)))
     if request.operation == MAINTENANCE:
         if caller.kind != "Root":
             raise AwsError("AccessDeniedException", f"{request.operation} can only be called by the system")

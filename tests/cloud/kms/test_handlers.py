@@ -214,6 +214,16 @@ async def test_a_change_that_is_not_committed_is_seen_only_by_later_requests_of_
     assert alias.alias not in engine.key_store.get_region("local").aliases
 
 
+async def test_a_request_that_is_handled_again_after_a_crash_creates_no_second_grant(system: System) -> None:
+    engine = await system.process.resources.get(open_engine)
+    key = await system.create_key("alias/granted")
+    caller = engine.build_caller(engine.create_operator_session("test"))
+    parameters = {"KeyId": key, "GranteePrincipal": caller.arn, "Operations": ["Decrypt"]}
+    requests = [signed_requests.build_request(request_id, "CreateGrant") for request_id in "112"]
+    first, repeated, other = [(await engine.perform(request, parameters, caller)).result for request in requests]
+    assert first == repeated != other
+
+
 async def test_loaded_private_keys_are_forgotten_with_the_domain_keys(system: System) -> None:
     engine = await system.process.resources.get(open_engine)
     private = asymmetric.generate("ECC_NIST_P256")

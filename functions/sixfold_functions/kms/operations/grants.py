@@ -88,7 +88,8 @@ def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
             raise AwsError("InvalidArnException", f"ARN {arn!r} is not an existing principal")
         if unique_id:
             principal_ids[arn] = unique_id
-    token = call.service.entropy(32)
+    # A repeated request must not leave a second grant, which the caller would not know and never revoke.
+    token = call.service.request_digest or call.service.entropy(32)
     if call.get("Name"):  # the same call then has the same id, also after the grant was revoked
         identity_fields = [
             key.key_id,
