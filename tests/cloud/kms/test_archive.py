@@ -123,6 +123,23 @@ async def audited(tmp_path: Path) -> AsyncIterator[Audited]:
         yield system
 
 
+async def test_archived_records_stay_for_a_consumer_that_is_behind(audited: Audited, monkeypatch) -> None:
+    monkeypatch.setattr(archiver, "RECENT_RECORDS", 2)
+    bus = audited.process.require_bus()
+    await audited.add_calls(random.Random(1), 30)
+    await bus.reset_offsets("alerts", {trail.ENTRIES: 1})
+    await audited.archive_all()
+    assert (await bus.offsets(trail.ENTRIES)).start == 1
+    await audited.check_complete()
+
+    monkeypatch.setattr(archiver, "UNREAD_SEGMENTS_MAX", 2)
+    await audited.archive_all()
+    archive = (await audited.read()).archive
+    assert (await bus.offsets(trail.ENTRIES)).start == archive.read_header(
+        archive.newest.number - 1
+    ).start.entries_offset
+
+
 @contextlib.contextmanager
 def fail_once(audited: Audited, step: int) -> Iterator[list[int]]:
     """Makes one write of the archiver fail: an even `step` before its effect, an odd one after it."""

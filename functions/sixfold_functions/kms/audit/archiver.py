@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from sixfold import platform, publisher
-from sixfold.bus.base import Record
+from sixfold.bus.base import BusRejectedError, Record
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.types.kms import AuditArchiveChanged, AuditCheckpointed
@@ -32,6 +32,8 @@ SEGMENT_BYTES = 8 * 1024 * 1024
 """A segment is written when the topic has this many bytes of signed records: about 10,000 calls."""
 RECENT_RECORDS = 200
 """This many of the newest records stay in the topic even if they are archived. The dashboard shows them."""
+UNREAD_SEGMENTS_MAX = 128
+"""The records of this many segments, 1 GiB, stay for a consumer that is behind. A removed one never commits again."""
 CHECKPOINT_GROUP = "kms.checkpoint"
 
 
@@ -183,6 +185,8 @@ async def _delete_archived_records(process: Process, archive: Archive) -> None:
     position = archive.newest.end
     start, end = await bus.offsets(ENTRIES)
     entries_offset = min(position.entries_offset, end - RECENT_RECORDS)
+    if entries_offset > start:
+        entries_offset = min(entries_offset, await _find_first_unread(process, archive))
     checkpoints_start, _ = await bus.offsets(CHECKPOINTS)
     if entries_offset <= start and position.checkpoints_offset <= checkpoints_start:
         return
@@ -190,6 +194,19 @@ async def _delete_archived_records(process: Process, archive: Archive) -> None:
         await asyncio.to_thread(archive.read, archive.newest.number)  # it may have been written long ago
     await bus.delete_records(ENTRIES, max(start, entries_offset))
     await bus.delete_records(CHECKPOINTS, position.checkpoints_offset)
+
+
+async def _find_first_unread(process: Process, archive: Archive) -> int:
+    """Returns the first offset of `kms.audit` that must stay for a consumer group."""
+    bus = process.require_bus()
+    offsets = [archive.newest.end.entries_offset]
+    for group in await bus.groups():
+        with contextlib.suppress(BusRejectedError):  # Kafka also lists groups whose offsets this user may not read
+            offsets.append((await bus.committed(group)).get(ENTRIES, offsets[0]))
+    last_unprotected = archive.newest.number - UNREAD_SEGMENTS_MAX
+    if last_unprotected > archive.expired.number and min(offsets) < offsets[0]:
+        return max(min(offsets), archive.read_header(last_unprotected).end.entries_offset)
+    return max(min(offsets), archive.expired.end.entries_offset)
 
 
 def find_last_before(archive: Archive, time_ms: int) -> int:

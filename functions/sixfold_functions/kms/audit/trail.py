@@ -185,9 +185,10 @@ class Trail:
 
 async def read(process: Process, verifiers: Sequence[Verifier] | None = None, moved_to: Sequence[Path] = ()) -> Trail:
     """Reads the part of the audit trail that is not archived. Raises ArchiveError and BusError."""
+    archived = (await open_archive(process, verifiers, moved_to)).newest.end  # the topic keeps these for slow consumers
     # In this order, the entries of each checkpoint are read, and the archive has what was deleted meanwhile.
     checkpoint_records = [record async for record in read_records(process, CHECKPOINTS)]
-    entry_records = [record async for record in read_records(process, ENTRIES)]
+    entry_records = [record async for record in read_records(process, ENTRIES, archived.entries_offset)]
     archive = await open_archive(process, verifiers, moved_to)
     start = archive.newest.end
     trail = Trail(archive, start, [], list(archive.newest.checkpoints), start.entries_offset)
