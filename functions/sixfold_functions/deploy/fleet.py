@@ -100,10 +100,14 @@ async def _start_default_agents(process: Process) -> None:
 
 def follow_copy(deploy_catalog: catalog.Catalog, name: str) -> str:
     """Returns the copy that has taken the place of the fleet `name` in a blue/green deployment; otherwise `name`."""
-    selected = {reference.name for group in deploy_catalog.groups.values() for reference in group.fleets}
+    selected = _list_selected(deploy_catalog)
     copies = [other for other in selected if get_fleet(deploy_catalog, other).copy_of == name]
-    is_replaced = len(copies) == 1 and name not in selected and not list_instances(deploy_catalog, name)
+    is_replaced = bool(name) and len(copies) == 1 and name not in selected and not list_instances(deploy_catalog, name)
     return copies[0] if is_replaced else name
+
+
+def _list_selected(deploy_catalog: catalog.Catalog) -> set[str]:
+    return {reference.name for group in deploy_catalog.groups.values() for reference in group.fleets}
 
 
 async def read_settings(process: Process, name: str) -> Fleet:
@@ -228,8 +232,8 @@ async def terminate(process: Process, instances: Sequence[str]) -> None:
     """Takes instances out of their load balancers, ends them and deregisters them.
 
     Ignores instances that Sixfold did not start. A fleet (group of instances) that a deployment created is deleted when
-    it becomes empty. If an instance cannot be ended, it stays registered, and FleetError is raised after all others
-    have ended.
+    it becomes empty, unless a group selects it. If an instance cannot be ended, it stays registered, and FleetError is
+    raised after all others have ended.
     """
     deploy_catalog = await catalog.read(process)
     entries = [
@@ -245,7 +249,7 @@ async def terminate(process: Process, instances: Sequence[str]) -> None:
             failures.append(str(error))
 
     await _await_all(map(end, entries))
-    for name in {instance.launched_for for instance in entries}:
+    for name in {instance.launched_for for instance in entries} - _list_selected(deploy_catalog):
         used = any(name in (instance.fleet, instance.launched_for) for instance in deploy_catalog.instances.values())
         if get_fleet(deploy_catalog, name).copy_of and not used:
             await catalog.write(process, catalog.FLEETS.delete(name))

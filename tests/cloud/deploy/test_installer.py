@@ -425,14 +425,18 @@ def test_a_pattern_of_many_stars_costs_no_more_than_its_length(directory: StateD
 
 @pytest.mark.parametrize(
     ("pattern", "expected_names"),
-    [("*", {"a.sh", "b?c"}), ("*.sh", {"a.sh"}), ("d/*", {"d/a.sh"}), ("b?c", {"b?c"}), ("?.sh", set()), ("d*", set())],
+    [
+        *(("*", {"a.sh", "b?c"}), ("*.sh", {"a.sh"}), ("d/*", {"d/a.sh"}), ("b?c", {"b?c"}), ("?.sh", set())),
+        *(("d*", set()), ("**/*.sh", {"a.sh", "d/a.sh", "d/e/a.sh"}), ("d/**", {"d/a.sh", "d/e/a.sh"})),
+        ("a.sh/**", set()),
+    ],
 )
-def test_a_star_stays_within_a_directory(
+def test_a_star_stays_within_a_directory_and_two_cross_all_levels(
     directory: StateDirectory, tmp_path: Path, pattern: str, expected_names: set[str]
 ) -> None:
     permissions = f"permissions:\n  - object: /srv/web\n    pattern: '{pattern}'\n    type: [file]\n    mode: 600\n"
     plan = installer.build_plan(
-        spec(ALL, permissions), revision(tmp_path / "r", "a.sh", "b?c", "d/a.sh"), directory.root
+        spec(ALL, permissions), revision(tmp_path / "r", "a.sh", "b?c", "d/a.sh", "d/e/a.sh"), directory.root
     )
     assert {instruction.path for instruction in plan.instructions if isinstance(instruction, installer.Chmod)} == {
         f"{directory.root}/srv/web/{name}" for name in expected_names

@@ -363,10 +363,20 @@ async def test_new_instances_and_copies_have_the_fleets_role_in_their_first_hook
     assert not any("leader" in row["tags"] for row in await site.sixfold("instances list"))
     assert set(await iam.instance_profiles(site.process)) == set(copy["instances"]), "ended instances have none"
 
+    assert sorted((await site.sixfold("groups create NAME NAME --fleet NAME"))["instances"]) == sorted(
+        copy["instances"]
+    )
+    await site.sixfold("instances register extra --fleet NAME")
+    assert "extra" in await site.members()
+    await site.sixfold("instances deregister extra")
+    await site.sixfold("fleets scale NAME --size 0")
+    copy = await site.sixfold("fleets scale NAME --size 1")
+    assert (copy["profile"], copy["instances"]) == ("shop", await site.members()), "an empty copy stays the group's"
+
     await site.sixfold(f"instances disassociate-profile {' '.join(copy['instances'])}")
     await site.sixfold("groups delete NAME NAME")
-    assert (await site.sixfold(f"fleets scale {copy['name']} --size 4"))["profile"] == ""
-    assert await describe(copy["name"]) == [("", "shop")] * 4
+    assert (await site.sixfold(f"fleets scale {copy['name']} --size 2"))["profile"] == ""
+    assert await describe(copy["name"]) == [("", "shop")] * 2
     await site.sixfold(f"fleets delete {copy['name']}")
 
 
@@ -385,6 +395,9 @@ async def test_a_fleet_keeps_the_profile_of_its_instances_but_takes_no_later_one
     await run_iam("create", "batch", "--for-instances")
     [later] = (await site.sixfold("fleets scale batch --size 1"))["instances"]
     assert later not in await iam.instance_profiles(site.process)
+    await site.sixfold(f"instances register {later} --fleet other")
+    assert "is now in 'other'" in await site.sixfold("fleets delete batch", code=2)
+    await site.sixfold(f"instances register {later} --fleet batch")
     await site.sixfold("fleets delete batch")
 
 

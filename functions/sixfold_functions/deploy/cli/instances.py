@@ -90,8 +90,10 @@ async def register(
     """
     from sixfold_functions.deploy import signed_command
     from sixfold_functions.deploy.api.instances import register_agent
+    from sixfold_functions.deploy.fleet import follow_copy
     from sixfold_functions.iam.client import associate_profile, require_profile
 
+    fleet = follow_copy(await catalog.read(process), fleet)
     if profile:
         await require_profile(process, profile)
     elif fleet:

@@ -127,33 +127,33 @@ def _select_paths(permission: Permission, types: Mapping[str, PathType]) -> Iter
         relative_path = path.removeprefix(base)
         if path_type not in permission.types or relative_path == path:
             continue
-        is_match = _matches(relative_path, permission.pattern)
+        is_match = relative_path.count("/") + 1 in _match_depths(permission.pattern, relative_path)
         if is_match and not any(_covers(pattern, relative_path) for pattern in permission.excepts):
             yield path
 
 
 def _covers(pattern: str, relative_path: str) -> bool:
-    """Returns whether an `except` matches a path or a directory above it. `**` stands for any number of levels."""
+    """Returns whether an `except` matches a path or a directory above it."""
+    return bool(_match_depths(pattern, relative_path))
+
+
+def _match_depths(pattern: str, relative_path: str) -> set[int]:
+    """Returns the numbers of leading names of a path that `pattern` matches.
+
+    `*` matches a part of one name. `**` matches any number of names, and at the pattern's end at least one.
+    """
     names = relative_path.split("/")
-    depths = {0}  # how many names the parts so far can have matched
-    for part in pattern.split("/"):
+    parts = pattern.split("/")
+    depths = {0}
+    for part in [*parts, "*"] if parts[-1] == "**" else parts:
         if part == "**":
             depths = set(range(min(depths), len(names) + 1))
         else:
-            depths = {depth + 1 for depth in depths if depth < len(names) and _matches(names[depth], part)}
+            wildcard = _compile_pattern(part)
+            depths = {depth + 1 for depth in depths if depth < len(names) and wildcards.matches(names[depth], wildcard)}
         if not depths:
-            return False
-    return True
-
-
-def _matches(relative_path: str, pattern: str) -> bool:
-    """Matches a relative path. `**` matches everything; `*` matches part of a name, but no slash."""
-    if pattern == "**":
-        return True
-    # Path and pattern must have the same number of slashes. Then `*` cannot match a slash.
-    return relative_path.count("/") == pattern.count("/") and wildcards.matches(
-        relative_path, _compile_pattern(pattern)
-    )
+            break
+    return depths
 
 
 @functools.lru_cache(maxsize=wildcards.PARSED_MAX)

@@ -168,6 +168,7 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     Returns the digest of the stored archive. `expected` is the SHA-256 that the download must have; empty skips this
     check.
     """
+    objects = content_store.get_store(process.data_dir)
     s3 = location.s3
     commit = location.github
     if s3 and s3.bucket == owners.BUCKET:
@@ -178,7 +179,7 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     if s3 and uploads.is_own_bucket(s3.bucket):
         chunks = _from_upload(process, s3)
     elif s3:
-        chunks = _from_own_store(process, owner, s3.key) if s3.bucket == owners.BUCKET else _from_s3(s3)
+        chunks = objects.open(owner, s3.key) if s3.bucket == owners.BUCKET else _from_s3(s3)
     elif commit:
         chunks = _from_github(commit, _find_token(process.data_dir, commit.repository))
     else:
@@ -188,7 +189,6 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
         converted = Path(directory) / "bundle.tar.gz"
         _check_digest(await _save(chunks, fetched), expected)
         await asyncio.to_thread(convert, fetched, converted)
-        objects = content_store.get_store(process.data_dir)
         return await objects.put(owner, converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
 
 
@@ -222,12 +222,6 @@ def _check_object(location: _S3Location, *, e_tag: str, version: str) -> None:
 
 def _too_large_error() -> PlanError:
     return PlanError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
-
-
-async def _from_own_store(process: Process, owner: Owner, digest: str) -> AsyncGenerator[bytes]:
-    objects = content_store.get_store(process.data_dir)
-    async for chunk in objects.open(owner, digest):
-        yield chunk
 
 
 async def _from_upload(process: Process, location: _S3Location) -> AsyncGenerator[bytes]:

@@ -15,6 +15,7 @@ from sixfold.supervisor import control
 from sixfold_events.types.deploy import TrafficChangeRequested
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import Request
+from sixfold_functions.deploy.fleet import follow_copy
 from sixfold_functions.deploy.traffic import haproxy, service
 from sixfold_functions.deploy.traffic.balancer import publish
 from sixfold_functions.deploy.traffic.settings import Balancer
@@ -31,6 +32,7 @@ async def create(request: Request, *, balancer: Balancer, any_port: bool, fleet:
     """
     process = request.process
     _check_unique(request.catalog, balancer)
+    fleet = follow_copy(request.catalog, fleet)
     members = [instance.name for instance in request.catalog.instances.values() if fleet and instance.fleet == fleet]
     if fleet and not members:
         raise UsageError(f"fleet {fleet!r} has no instances; list the fleets with `sixfold deploy fleets list`")

@@ -64,6 +64,12 @@ async def scale(request: Request, *, name: str, size: int) -> None:
 async def delete(request: Request, *, name: str) -> None:
     """Terminates all instances of a fleet, and deletes it."""
     async with _lock_fleet(request, name):
+        for instance in (await catalog.read(request.process)).instances.values():
+            if instance.launched_for == name and instance.fleet not in ("", name):  # it needs this fleet's stop command
+                raise UsageError(
+                    f"{instance.name} was started for fleet {name!r}, and is now in {instance.fleet!r}; end it first "
+                    "with `sixfold deploy fleets scale`, or register it for this fleet again"
+                )
         await _resize(request, name, 0)
         await request.commit(catalog.FLEETS.delete(name))
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.errors import UsageError
-from sixfold_functions.deploy import catalog, plan
+from sixfold_functions.deploy import catalog, fleet, plan
 from sixfold_functions.deploy.api import applications, configs, groups, tags
 from sixfold_functions.deploy.api.request import Request, to_members
 from sixfold_functions.deploy.entries import (
@@ -75,7 +75,7 @@ def _to_parameters(request: Request, group: Group, update: GroupUpdate) -> dict[
     """Returns the parameters of UpdateDeploymentGroup for an update."""
     parameters: dict[str, Any] = {}
     if update.fleet:
-        parameters["autoScalingGroups"] = [update.fleet]
+        parameters["autoScalingGroups"] = [fleet.follow_copy(request.catalog, update.fleet)]
     if update.tags:
         if len(update.tags) > tags.FILTER_LISTS_MAX:
             raise UsageError(f"found {len(update.tags)} tags; expected at most {tags.FILTER_LISTS_MAX} --tag options")
