@@ -273,8 +273,11 @@ class Build:
                 self._warn(f"reports: {problem}")
         if failure:
             raise BuildError(failure)
-        if options.reports and self._tests and self._tests.failed:  # CodeBuild ignores those of a buildspec's reports
-            raise BuildError("the commands have succeeded, but a report has a failed test")
+        if options.reports and self._tests:  # CodeBuild ignores the results in a buildspec's reports
+            if self._tests.failed:
+                raise BuildError("the commands have succeeded, but a report has a failed test")
+            if self._tests.is_truncated:
+                raise BuildError("the commands have succeeded, but the unread part of a report may have a failed test")
         output_artifacts = {name: await self._pack(name, selection) for name, selection in spec.artifacts.items()}
         if cache:
             self._activity = "storing the cache"

@@ -43,6 +43,8 @@ class Tests(msgspec.Struct, kw_only=True):
     """The first `FAILURES_MAX` failed tests."""
     problems: list[str] = []
     """Why reports could not be read."""
+    is_truncated: bool = False
+    """Whether a report breaks off or is beyond the limits. Its rest may have a failed test."""
 
     @property
     def summary(self) -> str:
@@ -64,12 +66,15 @@ def read(files: Iterable[tuple[str, Path]], redact: Callable[[str], str]) -> Tes
         remaining_bytes -= path.lstat().st_size
         if remaining_bytes < 0 or count > FILES_MAX:
             tests.problems.append(f"expected at most {FILES_MAX} reports with {BYTES_MAX} bytes, found more")
+            tests.is_truncated = True
             break
+        parser = _Parser(tests, redact)
         try:
             if path.is_symlink():
                 raise ValueError("it is a link")
-            _Parser(tests, redact).parse(path.read_bytes())
+            parser.parse(path.read_bytes())
         except (expat.ExpatError, ValueError, LookupError, OSError) as error:
+            tests.is_truncated |= parser.has_root
             if len(tests.problems) < FAILURES_MAX:
                 tests.problems.append(redact(f"{name!r} is not a JUnit report: {error}"))
     return tests
@@ -81,7 +86,7 @@ class _Parser:
     def __init__(self, tests: Tests, redact: Callable[[str], str]) -> None:
         self._tests = tests
         self._redact = redact
-        self._has_root = self._in_case = self._in_failure = False
+        self.has_root = self._in_case = self._in_failure = False
         self._suite = self._name = self._outcome = self._message = self._details = ""
 
     def parse(self, content: bytes) -> None:
@@ -97,9 +102,9 @@ class _Parser:
         raise ValueError("it has a DOCTYPE")
 
     def _on_start(self, tag: str, attributes: dict[str, str]) -> None:
-        if not self._has_root and tag not in ("testsuites", "testsuite"):
+        if not self.has_root and tag not in ("testsuites", "testsuite"):
             raise ValueError(f"expected <testsuites> or <testsuite>, found <{tag[:40]}>")
-        self._has_root = True
+        self.has_root = True
         if tag == "testcase":
             self._in_case = True
             self._name = ".".join(filter(None, (attributes.get("classname"), attributes.get("name"))))

@@ -153,7 +153,11 @@ async def test_junit_reports_are_shown_also_if_the_build_fails(machine: Machine)
 @pytest.mark.slow
 async def test_a_failure_in_a_report_fails_its_action_but_no_buildspec(machine: Machine) -> None:
     suite = '<testsuite name="db"><testcase name="a"/><error message="no server"/></testsuite>'
-    await machine.push({"case.xml": JUNIT, "suite.xml": suite})
+    cut = '<testsuite><testcase name="a"/><testcase name="b"><fail'
+    await machine.push({"case.xml": JUNIT, "suite.xml": suite, "cut.xml": cut, "coverage.xml": "<coverage/>"})
+    for name, status in (("cut.xml", "Failed"), ("coverage.xml", "Succeeded"), ("huge.xml", "Failed")):
+        report, _ = await machine.build("truncate -s 33M huge.xml", reports=[name])
+        assert (report.status, "may have a failed test" in report.summary) == (status, status == "Failed")
     for name, failure in (("case.xml", "1 passed, 1 failed (a.bad)"), ("suite.xml", "1 passed, 1 failed (db)")):
         report, _ = await machine.build("true", reports=[name])
         assert (report.status, f"a report has a failed test; tests: {failure}" in report.summary) == ("Failed", True)
