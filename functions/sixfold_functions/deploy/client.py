@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import heapq
+import operator
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 
 import msgspec
@@ -40,35 +42,83 @@ class NotAcceptedError(SixfoldError):
     """A deployment request was not accepted in time. It will be accepted when the `deploy` functions run again."""
 
 
+def build_page_key(deployment: DeploymentChanged, *, is_one_group: bool = True) -> str:
+    """Returns a key that sorts the newest deployment first. Only deployments of one group have comparable numbers."""
+    position = deployment.number if is_one_group else deployment.created_at_ms
+    return f"{10**14 - position:015d}/{deployment.deployment_id}"
+
+
 class History:
     """Keeps the latest state of each recent deployment in memory."""
 
     def __init__(self) -> None:
         self.deployments: dict[str, DeploymentChanged] = {}
         """By id."""
+        self.active: dict[str, DeploymentChanged] = {}
+        """Those that have not ended, by id."""
         self._groups: dict[str, dict[str, DeploymentChanged]] = {}
+        self._sorted_ids: dict[str, list[str]] = {}
+        """The results of `_sort`. They last until a deployment is added or deleted."""
 
     def apply(self, event: Event) -> None:
         """Stores the state in an event of the topic `deploy.status`."""
         if not isinstance(event, DeploymentChanged):
             return
+        before = self.deployments.get(event.deployment_id)
+        if before is None or (before.number, before.created_at_ms) != (event.number, event.created_at_ms):
+            self._forget_order(event.group_id)
         self.deployments[event.deployment_id] = event
         self._groups.setdefault(event.group_id, {})[event.deployment_id] = event
+        if event.status in model.ENDED:
+            self.active.pop(event.deployment_id, None)
+        else:
+            self.active[event.deployment_id] = event
 
     def delete(self, deployment_id: str) -> None:
         """Forgets a deployment that the garbage collection has removed from the topic."""
         if deployment := self.deployments.pop(deployment_id, None):
             del self._groups[deployment.group_id][deployment_id]
+            self.active.pop(deployment_id, None)
+            self._forget_order(deployment.group_id)
 
     def list_newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
         """Returns the deployments of a group, or of all groups. Only different groups are interleaved by time."""
-        if not group_id:
-            by_group = [self._sort_group(known_id) for known_id in self._groups]
-            return list(heapq.merge(*by_group, key=lambda deployment: deployment.created_at_ms, reverse=True))
-        return self._sort_group(group_id)
+        return list(self.iter_newest_first(group_id))
 
-    def _sort_group(self, group_id: str) -> list[DeploymentChanged]:
-        return sorted(self._groups.get(group_id, {}).values(), key=lambda deployment: deployment.number)[::-1]
+    def iter_newest_first(self, group_id: str = "") -> Iterator[DeploymentChanged]:
+        """Like `list_newest_first`, for a caller that needs only the first ones. Do not `await` between two items."""
+        if group_id:
+            return map(self.deployments.__getitem__, self._sort(group_id))
+        by_group = map(self.iter_newest_first, filter(None, self._groups))
+        return heapq.merge(*by_group, key=lambda deployment: deployment.created_at_ms, reverse=True)
+
+    def iter_after(self, group_id: str, key: str) -> Iterator[tuple[str, DeploymentChanged]]:
+        """Yields the deployments of a group or of all groups, each with a key for paging. Starts after `key`."""
+
+        def build_key(deployment_id: str) -> str:
+            return build_page_key(self.deployments[deployment_id], is_one_group=bool(group_id))
+
+        ids = self._sort(group_id)
+        for index in range(bisect.bisect_right(ids, key, key=build_key), len(ids)):
+            yield build_key(ids[index]), self.deployments[ids[index]]
+
+    def list_active(self, group_id: str) -> list[DeploymentChanged]:
+        """Returns the deployments of a group that have not ended, newest first."""
+        active = (deployment for deployment in self.active.values() if deployment.group_id == group_id)
+        return sorted(active, key=lambda deployment: -deployment.number)
+
+    def _sort(self, group_id: str) -> list[str]:
+        """Returns ids, newest first: those of a group, or all. The order is that of `build_page_key`."""
+        if group_id not in self._sorted_ids:
+            deployments = self._groups.get(group_id, {}) if group_id else self.deployments
+            by_position = operator.attrgetter("number" if group_id else "created_at_ms")
+            newest_first = sorted(deployments.values(), key=lambda entry: (-by_position(entry), entry.deployment_id))
+            self._sorted_ids[group_id] = [deployment.deployment_id for deployment in newest_first]
+        return self._sorted_ids[group_id]
+
+    def _forget_order(self, group_id: str) -> None:
+        self._sorted_ids.pop(group_id, None)
+        self._sorted_ids.pop("", None)
 
     def get(self, deployment_id: str) -> DeploymentChanged:
         """Returns a deployment. Raises UsageError if there is none with this id."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -112,9 +113,9 @@ async def _build_actions(view: View, history: client.History, deployment: Deploy
 async def _build_rollback_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
     """Returns the button that deploys the previous revision again, if `deployment` is the newest of its group."""
     # A deployment for instances that joined does not change the group's revision.
-    newest_first = [other for other in history.list_newest_first(deployment.group_id) if other.creator != model.JOIN]
+    newest_first = (other for other in history.iter_newest_first(deployment.group_id) if other.creator != model.JOIN)
     deployment_id = deployment.deployment_id
-    if model.is_repair(deployment) or newest_first[0].deployment_id != deployment_id:
+    if model.is_repair(deployment) or next(newest_first, deployment).deployment_id != deployment_id:
         return []
     last_good = next(
         (other for other in newest_first if other.status == model.SUCCEEDED and other.artifact != deployment.artifact),
@@ -147,6 +148,7 @@ async def _show(view: View) -> Page:
     history = await client.read_history(view.process)
     if deployment_id := view.query.get("id"):
         return await _show_deployment(view, history, deployment_id)
+    newest = list(itertools.islice(history.iter_newest_first(), _SCANNED_MAX + 1))
     rows: list[Sequence[Cell]] = [
         (
             _link_deployment(deployment.deployment_id),
@@ -157,7 +159,7 @@ async def _show(view: View) -> Page:
             Time(deployment.created_at_ms),
             [*await _build_actions(view, history, deployment)],
         )
-        for deployment in await _filter_visible(view, history.list_newest_first())
+        for deployment in await _filter_visible(view, newest)
     ]
     columns = ("Deployment", "Status", "Group", "Revision", "Instances", "Created", "Actions")
     return Page("Deployments", [Table("", columns, rows, "No deployments. A pipeline or `sixfold deploy` starts one.")])
@@ -232,9 +234,7 @@ async def _list_notices(view: View) -> list[Sequence[Cell]]:
             _format_progress(deployment),
             [*await _build_actions(view, history, deployment)],
         )
-        for deployment in await _filter_visible(
-            view, [candidate for candidate in history.deployments.values() if candidate.status not in model.ENDED]
-        )
+        for deployment in await _filter_visible(view, list(history.active.values()))
     ]
 
 

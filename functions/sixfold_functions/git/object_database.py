@@ -25,14 +25,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dulwich.objects import parse_tree
-from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop
 
 from sixfold import platform
 from sixfold_functions.git import client
 from sixfold_functions.git.storage import command, directory_lock, short_ids
 from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID
-from sixfold_functions.git.storage.repositories import EMPTY_TREE, is_ref_name, read_refs
+from sixfold_functions.git.storage.repositories import EMPTY_TREE, follow_ref
 
 FILE = 0o100644
 EXECUTABLE = 0o100755
@@ -80,18 +79,6 @@ class Commit(NamedTuple):
     message: str
     extra_headers: str
     """Other headers, for example a signature."""
-
-
-def read_ref(repository: Path, ref: str) -> str:
-    """Returns the id that a full ref or `HEAD` points to; empty if there is no such ref."""
-    if ref != "HEAD" and not is_ref_name(ref):
-        return ""
-    if oid := read_refs(repository, [ref]).get(ref):  # raises an error for a damaged ref
-        return oid
-    try:
-        return DiskRefsContainer(repository)[Ref(ref.encode(errors="replace"))].decode()
-    except KeyError, SymrefLoop:
-        return ""
 
 
 @contextlib.contextmanager
@@ -255,7 +242,7 @@ class ObjectDatabase:
         Raises AmbiguousRevisionError.
         """
         refs = () if OID.fullmatch(revision) else (revision, f"refs/heads/{revision}", f"refs/tags/{revision}")
-        targets = ((ref, read_ref(self.path, ref)) for ref in refs)
+        targets = ((ref, follow_ref(self.path, ref)) for ref in refs)
         ref, oid = next(((ref, oid) for ref, oid in targets if oid), ("", revision))
         oid = short_ids.expand(self.path, self._environment, revision, ref) or oid
         if not OID.fullmatch(oid):  # git would evaluate it as an expression

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from sixfold_events.types.git import NO_COMMIT
-from sixfold_functions.git import catalog, client, object_database
+from sixfold_functions.git import catalog, client
 from sixfold_functions.git.maintenance import open_maintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
+from sixfold_functions.git.storage.repositories import follow_ref
 from sixfold_functions.git.transport.pkt_line import classify_change
 from sixfold_functions.iam import client as iam
 
@@ -81,9 +82,7 @@ async def update(
             await client.git(f"--git-dir={path}", "update-ref", "--no-deref", ref, new, old, extra=environment)
         except BaseException as error:
             maintenance.schedule_catch_up(repository)  # git may have moved the ref before it was stopped
-            has_moved = (object_database.read_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(
-                error
-            )
+            has_moved = (follow_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(error)
             if isinstance(error, client.GitCommandError) and has_moved:
                 raise RefMovedError(f"{ref} is not at {old[:12]}; read it again") from None
             raise

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,17 +45,24 @@ class ReplyTimeoutError(SixfoldError):
     """The pipeline functions did not reply in time. They carry out the request when they run again."""
 
 
+class _Numbered(msgspec.Struct):
+    number: int
+
+
+class _StoredExecution(NamedTuple):
+    number: int
+    document: str
+    """JSON needs a tenth of the memory of objects, and most executions are never read."""
+
+
 class History:
     """The current state of all pipelines and of their recent executions."""
 
     def __init__(self) -> None:
         self._pipelines: dict[PipelineId, Pipeline] = {}
         self._names = NameIndex()
-        self._executions: dict[PipelineId, dict[str, str]] = {}
-        """Executions as JSON, by pipeline and id.
-
-        JSON needs a tenth of the memory of objects, and most are never read.
-        """
+        self._executions: dict[PipelineId, dict[str, _StoredExecution]] = {}
+        """By pipeline and id."""
         self.deleted_ids: dict[str, None] = {}
         """The ids of recently deleted executions, oldest first."""
 
@@ -67,7 +76,8 @@ class History:
             pipeline = self._pipelines[pipeline_id] = msgspec.json.decode(event.document, type=Pipeline)
             self._names.update(pipeline_id, pipeline.name if pipeline.defined else "")
         elif event.document:
-            self._executions.setdefault(pipeline_id, {})[execution] = event.document
+            number = msgspec.json.decode(event.document, type=_Numbered).number
+            self._executions.setdefault(pipeline_id, {})[execution] = _StoredExecution(number, event.document)
             self.deleted_ids.pop(execution, None)
         else:
             self.delete(event.entry)
@@ -104,13 +114,19 @@ class History:
 
     def find_execution(self, pipeline_id: PipelineId, execution: str) -> Execution | None:
         """Returns an execution, or None."""
-        document = self._executions.get(pipeline_id, {}).get(execution)
-        return None if document is None else self._decode(document)
+        stored = self._executions.get(pipeline_id, {}).get(execution)
+        return None if stored is None else self._decode(stored.document)
 
     def executions(self, pipeline: str) -> list[Execution]:
         """Returns the executions of the pipeline with this name, newest first."""
-        documents = self._executions.get(self._names.get_id(pipeline), {})
-        return sorted(map(self._decode, documents.values()), key=lambda execution: -execution.number)
+        return list(self.iter_executions(pipeline))
+
+    def iter_executions(self, pipeline: str, *, is_skipped: Callable[[int], bool] | None = None) -> Iterator[Execution]:
+        """Like `executions`, but decodes each one only when it is needed. Starts after the numbers that are skipped."""
+        stored = self._executions.get(self._names.get_id(pipeline), {}).values()
+        for number, document in sorted(stored, key=operator.itemgetter(0), reverse=True):
+            if not (is_skipped and is_skipped(number)):
+                yield self._decode(document)
 
     def _decode(self, document: str) -> Execution:
         execution = msgspec.json.decode(document, type=Execution)
@@ -129,9 +145,8 @@ class History:
         state = self.pipeline(pipeline)
         latest = self.find_execution(state.id, state.latest.get(stage, ""))
         if latest and get_stage_status(latest) == SKIPPED:
-            latest = next(
-                (execution for execution in self.executions(pipeline) if get_stage_status(execution) != SKIPPED), latest
-            )
+            executions = self.iter_executions(pipeline)
+            latest = next((execution for execution in executions if get_stage_status(execution) != SKIPPED), latest)
         while latest and latest.rollback_to:  # a second rollback goes further back
             latest = self.find_execution(state.id, latest.rollback_to)
 
@@ -154,7 +169,7 @@ class History:
         documents = [
             document
             for documents_by_id in self._executions.values()
-            for document in documents_by_id.values()
+            for _, document in documents_by_id.values()
             if text in document
         ]
         return map(self._decode, documents)

@@ -121,7 +121,7 @@ async def _build_stage_actions(view: View, name: str, state: Any, *, is_source: 
     ):
         return actions
     history = await client.read_history(view.process)
-    if target := next(filter(history.rollback_filter(name, stage), history.executions(name)), None):
+    if target := next(filter(history.rollback_filter(name, stage), history.iter_executions(name)), None):
         roll_back = functools.partial(call, "RollbackStage", targetPipelineExecutionId=target.id)
         subject = target.runs[0].summary.partition("\n")[0][:100] or target.id[:8]
         question = f"Run {stage} of {name} again with the artifacts of “{subject}”?"

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -401,7 +401,7 @@ async def start(
         revision = (
             ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
         )
-        full_ref = _to_full_ref(revision, list(repositories.list_refs(name)))
+        full_ref = _to_full_ref(revision, functools.partial(repositories.read_ref, name))
         repositories.expand_short_id(name, revision, full_ref)  # rejects a ref that could stand in for a commit
         origin = resolve_origin(repositories, name, full_ref or revision, full_ref)
         return origin, read_declaration(repositories, origin)
@@ -416,12 +416,12 @@ async def start(
     )
 
 
-def _to_full_ref(name: str, refs: Sequence[str]) -> str:
+def _to_full_ref(name: str, read_ref: Callable[[str], str | None]) -> str:
     """Returns the full ref, such as `refs/heads/main`, of the branch or tag `name`.
 
-    The result is empty if `name` is a commit id, or if the ref is not in `refs`.
+    The result is empty if `name` is a commit id, or if there is no such ref.
     """
     if re.fullmatch("[0-9a-f]{40}", name):
         return ""
     candidates = (name,) if name.startswith("refs/") else (f"refs/heads/{name}", f"refs/tags/{name}")
-    return next((candidate for candidate in candidates if candidate in refs), "")
+    return next(filter(read_ref, candidates), "")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from sixfold.gateway.aws.errors import AwsError
@@ -18,6 +20,17 @@ def test_changes_between_pages_neither_repeat_nor_hide_other_items() -> None:
     assert first.items == ["b", "c"]
     for changed in ("abcde", "de"):
         assert select(changed, first.next_token) == paging.Page(["d", "e"], None)
+
+
+def test_a_long_list_is_read_only_to_the_end_of_the_page() -> None:
+    names = iter("abcdefg")
+
+    def iter_after(key: str) -> Iterator[tuple[str, str]]:
+        return ((name, name) for name in names if name > key)
+
+    token = select("abcdefg", None).next_token
+    page = paging.select_page(iter_after, token=token, size=2, scope="letters", invalid_token=AwsError("InvalidToken"))
+    assert (page, list(names)) == (select("abcdefg", token), ["f", "g"])
 
 
 def test_malformed_token_and_token_of_another_list_are_rejected() -> None:

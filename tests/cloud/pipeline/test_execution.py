@@ -424,6 +424,18 @@ def test_a_rollback_goes_back_from_the_last_execution_that_did_not_skip_the_stag
     assert list(filter(history.rollback_filter("web", "deploy"), history.executions("web"))) == [line[1]]
 
 
+def test_the_history_decodes_only_the_executions_that_are_read() -> None:
+    line = PipelineDriver(SKIP)
+    history = client.History()
+    line.do("push; push; push")
+    history.apply(PipelineStatusChanged(entry="web", document=msgspec.json.encode(line.machine.pipeline).decode()))
+    for number in (2, 4, 0, 3, 1):
+        document = msgspec.json.encode(line[number] if 1 <= number <= 3 else {"number": number}).decode()
+        history.apply(PipelineStatusChanged(entry=f"web/{number}", document=document))
+    executions = history.iter_executions("web", is_skipped=lambda number: number > 3)
+    assert [next(executions).number for _ in range(3)] == [3, 2, 1]
+
+
 @pytest.mark.parametrize(
     ("variables", "message"),
     [({}, "required variables haven't been provided: [KEY]"), ({"X": "1"}, "has no variable X")],

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -68,7 +68,7 @@ async def _create(request: Request) -> Result:
     if deployment_id in history.deployments:
         return {"deploymentId": deployment_id}
     deployments = history.list_newest_first(group.id)
-    _find_replaced(request, group, deployments)
+    _find_replaced(request, group, history.list_active(group.id))
     location, is_new = await _resolve_revision(request, group, deployments)
     await revisions.authorize_upload(request, location)
     deployment_request = DeploymentRequested(
@@ -85,14 +85,7 @@ async def _create(request: Request) -> Result:
         options=to_json({member: parameters[member] for member in _OPTIONS if member in parameters}),
     )
     # A pipeline names its revision by the commit, and may have the AppSpec elsewhere. Hooks rely on both.
-    if previous := next(
-        (
-            deployment
-            for deployment in deployments
-            if deployment.appspec and revisions.get_location(deployment) == location
-        ),
-        None,
-    ):
+    if previous := _find_with_appspec(deployments, location):
         deployment_request = replace(deployment_request, revision=previous.revision, appspec=previous.appspec)
     elif previous := _find_by_artifact(
         deployments, location
@@ -116,7 +109,7 @@ async def _create(request: Request) -> Result:
         history = await client.read_history(process)
         if deployment_id in history.deployments:
             return {"deploymentId": deployment_id}
-        replaced = _find_replaced(request, group, history.list_newest_first(group.id))
+        replaced = _find_replaced(request, group, history.list_active(group.id))
         await request.commit(deploymentId=deployment_request.deployment_id)
         for deployment in replaced:
             await client.signal(
@@ -162,14 +155,11 @@ async def _check_options(request: Request, group: Group) -> None:
     tags.check_filters(targets.get("ec2TagSet", {}).get("ec2TagSetList", ()), code)
 
 
-def _find_replaced(
-    request: Request, group: Group, newest_first: Sequence[DeploymentChanged]
-) -> list[DeploymentChanged]:
+def _find_replaced(request: Request, group: Group, active: Sequence[DeploymentChanged]) -> list[DeploymentChanged]:
     """Returns the queued deployments that a new deployment would replace.
 
     Raises AwsError if the deployment group cannot accept a new deployment.
     """
-    active = [deployment for deployment in newest_first if deployment.status not in model.ENDED]
     waiting = [
         deployment for deployment in active if deployment.status == model.QUEUED and not model.is_repair(deployment)
     ]
@@ -210,12 +200,26 @@ async def _resolve_revision(
     return location, is_new
 
 
+def _find_with_appspec(
+    deployments: Sequence[DeploymentChanged], location: RevisionLocation
+) -> DeploymentChanged | None:
+    """Returns the first of `deployments` whose revision is at `location`, and which names its AppSpec."""
+    key = location.get("s3Location", {}).get("key")
+    candidates = (
+        deployment
+        for deployment in deployments
+        if deployment.appspec and (deployment.location or deployment.artifact == key)
+    )
+    return next((deployment for deployment in candidates if revisions.get_location(deployment) == location), None)
+
+
 def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: RevisionLocation) -> DeploymentChanged | None:
     """Returns the first of `deployments` that was downloaded from elsewhere, and whose artifact is at `location`."""
+    key = location.get("s3Location", {}).get("key")
     downloaded = (
         deployment
         for deployment in deployments
-        if deployment.artifact and revisions.get_location(deployment) != location
+        if deployment.artifact == key and revisions.get_location(deployment) != location
     )
     return next(
         (deployment for deployment in downloaded if revisions.build_artifact_location(deployment) == location), None
@@ -266,8 +270,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
     application, name = request.catalog.get_current_names(deployment)
     group = request.catalog.groups.get(deployment.group_id)
     settings = to_settings(group) if group else {}
-    others = history.list_newest_first(deployment.group_id)
-    earlier = [other for other in others if other.number < deployment.number]
+    earlier = (other for _, other in history.iter_after(deployment.group_id, client.build_page_key(deployment)))
     options = json.loads(deployment.options or "{}")
     has_ended = deployment.status in model.ENDED
     style = replace(group.style, deployment_type="IN_PLACE") if group else DeploymentStyle()
@@ -305,7 +308,9 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
         info["deploymentStyle"] = {"deploymentType": "BLUE_GREEN", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
         info["blueGreenDeploymentConfiguration"] = settings.get("blueGreenDeploymentConfiguration")
     if deployment.status == model.QUEUED:
-        running = (other.deployment_id for other in others if other.status not in (model.QUEUED, *model.ENDED))
+        running = (
+            other.deployment_id for other in history.list_active(deployment.group_id) if other.status != model.QUEUED
+        )
         info["waitInfo"] = {"reason": "TARGET_BUSY", "waitingBehindDeploymentId": next(running, None)}
     return info
 
@@ -371,21 +376,14 @@ async def _list(request: Request) -> Result:
     if start_ms > end_ms:
         raise AwsError("InvalidTimeRangeException", "The start of createTimeRange is after its end")
     statuses = parameters.get("includeOnlyStatuses")
-    deployments = (
-        [] if parameters.get("externalId") else (await client.read_history(request.process)).list_newest_first(group_id)
-    )
-    items = (
-        (_build_sort_key(deployment, is_one_group=bool(group_id)), deployment.deployment_id)
-        for deployment in deployments
-        if start_ms <= deployment.created_at_ms <= end_ms and (not statuses or deployment.status in statuses)
-    )
-    return request.build_page("deployments", items)
+    history = client.History() if parameters.get("externalId") else await client.read_history(request.process)
 
+    def iter_after(previous_key: str) -> Iterator[tuple[str, str]]:
+        for key, deployment in history.iter_after(group_id, previous_key):
+            if start_ms <= deployment.created_at_ms <= end_ms and (not statuses or deployment.status in statuses):
+                yield key, deployment.deployment_id
 
-def _build_sort_key(deployment: DeploymentChanged, *, is_one_group: bool) -> str:
-    """Returns a key that sorts the newest deployment first. Only deployments of one group have comparable numbers."""
-    position = deployment.number if is_one_group else deployment.created_at_ms
-    return f"{10**15 - position:015d}/{deployment.deployment_id}"
+    return request.build_page("deployments", iter_after)
 
 
 # Stopping and continuing.

@@ -177,8 +177,8 @@ async def delete(request: Request, groups: Sequence[Group], *changes: catalog.Ch
         history = await client.read_history(request.process)
         for group in groups:
             # Newest first, so that no waiting deployment starts when the running one ends.
-            for deployment in history.list_newest_first(group.id):
-                if deployment.status not in model.ENDED and not deployment.creator.startswith(model.ROLLBACK):
+            for deployment in history.list_active(group.id):
+                if not deployment.creator.startswith(model.ROLLBACK):
                     signal = "finish" if deployment.status == model.BAKING else "stop"
                     reason = "its deployment group was deleted"
                     await client.signal(

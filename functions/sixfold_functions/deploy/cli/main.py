@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import re
 import secrets
@@ -228,11 +229,12 @@ async def list_(
 
     Example:  sixfold deploy list --group production
     """
-    rows = [
+    matching = (
         deployment
-        for deployment in (await client.read_history(process)).list_newest_first()
+        for deployment in (await client.read_history(process)).iter_newest_first()
         if group in ("", deployment.group) and application in ("", deployment.application)
-    ][:limit]
+    )
+    rows = list(itertools.islice(matching, limit))
     view = table(
         rows,
         {
@@ -280,7 +282,7 @@ async def _read_or_newest(process: Process, deployment: str) -> DeploymentChange
         return history.get(deployment)
     if not history.deployments:
         raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
-    return history.list_newest_first()[0]
+    return next(history.iter_newest_first())
 
 
 async def _describe(ctx: typer.Context, deployment: str) -> Result:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.git.api.pull_requests import require_writable
@@ -24,12 +24,6 @@ def require_tip(repository: Repository, ref: str) -> str:
     if not tip:
         raise AwsError("BranchDoesNotExistException", "The specified branch does not exist")
     return tip
-
-
-async def list_names(request: CodeCommitRequest, repository: Repository) -> list[str]:
-    """Returns the short names of all branches."""
-    refs = await asyncio.to_thread(request.repositories.list_refs, repository.name)
-    return [ref.removeprefix(HEADS) for ref in refs if ref.startswith(HEADS)]
 
 
 async def _create(request: CodeCommitRequest) -> Result:
@@ -56,9 +50,12 @@ async def _get(request: CodeCommitRequest) -> Result:
 
 
 async def _list(request: CodeCommitRequest) -> Result:
-    return request.build_page(
-        "branches", ((name, name) for name in await list_names(request, await request.require_repository()))
-    )
+    repository = await request.require_repository()
+
+    def iter_after(key: str) -> Iterator[tuple[str, str]]:
+        return ((name, name) for name in request.repositories.iter_short_names(repository.name, HEADS, key))
+
+    return await asyncio.to_thread(request.build_page, "branches", iter_after)
 
 
 async def _delete(request: CodeCommitRequest) -> Result:

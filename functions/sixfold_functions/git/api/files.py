@@ -12,7 +12,14 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.git import refs
 from sixfold_functions.git.api import branches, commits
 from sixfold_functions.git.api.commits import FILES_MAX, MODE_NAMES, MODES
-from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_branch_ref, parse_object_id, parse_path
+from sixfold_functions.git.api.request import (
+    HEADS,
+    CodeCommitRequest,
+    Handler,
+    parse_branch_ref,
+    parse_object_id,
+    parse_path,
+)
 from sixfold_functions.git.object_database import (
     DIRECTORY,
     FILE,
@@ -40,7 +47,9 @@ def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
         authorship = commits.parse_authorship(request, default_message)
         parent = request.parameters.get("parentCommitId", "")
         parent = parent and parse_object_id(parent, "InvalidParentCommitIdException")
-        is_first = not repository.read_tip(ref) and not await branches.list_names(request, repository)
+        is_first = not repository.read_tip(ref) and not any(
+            request.repositories.iter_short_names(repository.name, HEADS)
+        )
         tip = "" if is_first else branches.require_tip(repository, ref)
         if tip and not parent:
             raise AwsError(

@@ -6,7 +6,7 @@ Source of actions and ARNs: AWS Service Authorization Reference, "AWS CodeCommit
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +23,8 @@ from sixfold_functions.git.catalog import Catalog, RepositorySettings
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
-from sixfold_functions.git.storage.repositories import is_ref_name
+from sixfold_functions.git.storage.repositories import follow_ref, is_ref_name
+from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result
 
 SOURCE = "/gateway/git"
@@ -52,7 +53,7 @@ class Repository(NamedTuple):
 
     def read_tip(self, ref: str) -> str:
         """Returns the object id of a ref such as `refs/heads/main`; empty if there is none. Reads from disk."""
-        return object_database.read_ref(self.path, ref)
+        return follow_ref(self.path, ref)
 
 
 class CodeCommitRequest(ApiRequest[Catalog]):
@@ -191,7 +192,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
     def build_page[T](
         self,
         member: str,
-        items: Iterable[tuple[str, T]],
+        items: paging.Items[T],
         *,
         size: int = 1000,
         cursor: str = "nextToken",

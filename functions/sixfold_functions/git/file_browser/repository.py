@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -71,12 +72,13 @@ async def _list_tags(view: View, name: str) -> list[str]:
     if not await is_allowed(view, "GitPull", name):
         return []
 
-    def list_sorted() -> list[str]:
-        refs = client.open_repositories(view.process).list_refs(name)
-        tags = [ref.removeprefix(TAGS) for ref in refs if ref.startswith(TAGS)]
-        return sorted(tags, key=bulk_push.to_version_key, reverse=True)
+    repositories = client.open_repositories(view.process)
+    return await asyncio.to_thread(lambda: _sort_by_version(tuple(repositories.iter_short_names(name, TAGS))))
 
-    return await asyncio.to_thread(list_sorted)
+
+@functools.lru_cache(maxsize=16)
+def _sort_by_version(tags: tuple[str, ...]) -> list[str]:
+    return sorted(tags, key=bulk_push.to_version_key, reverse=True)
 
 
 def _list_clone_urls(metadata: Mapping[str, Any]) -> dict[str, Copy]:

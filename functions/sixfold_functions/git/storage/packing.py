@@ -19,7 +19,7 @@ from sixfold.clock_guard import ClockGuard
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git_bytes
-from sixfold_functions.git.storage.repositories import is_ref_name
+from sixfold_functions.git.storage.repositories import is_ref_name, list_loose_ref_names
 
 REF_LOCK_AGE_S_MAX = 60.0
 """Age at which a ref's lock file counts as stale, left by a killed process. Git holds it for milliseconds."""
@@ -28,6 +28,8 @@ _NEW_REFS_AGE_S_MAX = 3600.0
 
 It is longer, because deleting the file while git uses it could damage all packed refs.
 """
+LOOSE_REFS_MAX = 100
+"""Maximum number of refs with a file of their own. Each list of refs has to find them all."""
 _LOOSE_SAMPLE_MAX = 4
 """Maximum number of loose objects in one of git's 256 directories before a repack; about a thousand in all."""
 _REPACK_OPTIONS = ("--quiet", "-a", "-d", "-n", "--keep-unreachable", "--write-bitmap-index")
@@ -36,12 +38,14 @@ log = structlog.get_logger()
 
 
 async def repack_if_needed(repository: Path, settings: GitSettings, guard: ClockGuard) -> None:
-    """Repacks after many pushes or a large one. Raises GitCommandError."""
-    if not await asyncio.to_thread(_needs_repack, repository, settings):
-        return
-    async with try_lock_objects(repository, settings) as is_locked:
-        if is_locked and await asyncio.to_thread(_needs_repack, repository, settings):
-            await repack(repository, settings, guard)
+    """Repacks after many pushes or a large one, and packs many new refs. Raises GitCommandError."""
+    if await asyncio.to_thread(_needs_repack, repository, settings):
+        async with try_lock_objects(repository, settings) as is_locked:
+            if is_locked and await asyncio.to_thread(_needs_repack, repository, settings):
+                await repack(repository, settings, guard)
+    if len(await asyncio.to_thread(list_loose_ref_names, repository)) > LOOSE_REFS_MAX:
+        remove_stale_ref_locks(repository, [], guard)
+        await run_git(repository, settings, "pack-refs", "--all")
 
 
 def try_lock_objects(repository: Path, settings: GitSettings) -> contextlib.AbstractAsyncContextManager[bool]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import errno
+import functools
 import heapq
 import itertools
 import os
@@ -15,6 +17,7 @@ import tempfile
 import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -51,6 +54,9 @@ from sixfold_functions.shared import content_store
 CHANGED_PATHS_BYTES_MAX = 1 << 20
 """Maximum size of the list of changed paths; enough for about 20,000."""
 _HEADS = "refs/heads/"
+_SYMBOLIC = "ref: "
+_SYMBOLIC_DEPTH_MAX = 5
+"""As in git."""
 _PART_BYTES_MAX = 250
 """Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
 _DATE_S_MAX = 253_402_300_799
@@ -258,8 +264,7 @@ class GitRepositories:
     async def adopt_default_branch(self, name: str) -> None:
         """If the default branch does not exist, chooses one that does: `main`, `master`, or the first by name."""
         if self.read_ref(name, _HEADS + self.read_default_branch(name)) is None:
-            refs = await asyncio.to_thread(self.list_refs, name)
-            branches = sorted(ref.removeprefix(_HEADS) for ref in refs if ref.startswith(_HEADS))
+            branches = await asyncio.to_thread(list, self.iter_short_names(name, _HEADS))
             if branches:
                 await self.set_default_branch(name, min(branches, key=lambda branch: branch not in ("main", "master")))
 
@@ -297,8 +302,12 @@ class GitRepositories:
 
     def list_ref_names(self, name: str) -> list[str]:
         """Returns the names of all refs except HEAD, also of damaged ones."""
-        refs = DiskRefsContainer(os.fsencode(self.path(name))).allkeys()
-        return sorted(ref.decode(errors="surrogateescape") for ref in refs if ref != b"HEAD")
+        return list(_iter_ref_names(self.path(name), "refs/"))
+
+    def iter_short_names(self, name: str, prefix: str, after: str = "") -> Iterator[str]:
+        """Yields the sorted names of the refs in `prefix`, such as `refs/heads/`, without it. Starts behind `after`."""
+        for ref in _iter_ref_names(self.path(name), prefix, after):
+            yield ref.removeprefix(prefix)
 
     def resolve(self, name: str, revision: str) -> str:
         """Returns the commit id of a branch, tag, full ref, `HEAD`, or full or short id. Raises RevisionNotFoundError."""
@@ -422,14 +431,38 @@ def read_refs(path: Path, refs: Iterable[str]) -> dict[str, str]:
 
     Omits missing refs. Raises DamagedFileError if a ref exists but cannot be read.
     """
-    container = DiskRefsContainer(os.fsencode(path))
-    oids = {}
-    for ref in filter(is_ref_name, refs):
-        # The loose ref first: `git pack-refs` writes the packed one before it deletes the loose one.
-        value = _read_loose_ref(path, ref) or _read_packed_ref(container, path, ref)
-        if value is not None and not value.startswith("ref: "):
-            oids[ref] = value
-    return oids
+    values = {ref: _read_ref_value(path, ref) for ref in filter(is_ref_name, refs)}
+    return {ref: value for ref, value in values.items() if value and not value.startswith(_SYMBOLIC)}
+
+
+def follow_ref(path: Path, ref: str) -> str:
+    """Returns the id of a full ref or `HEAD`, through symbolic refs; empty if there is none. Raises DamagedFileError."""
+    for _ in range(_SYMBOLIC_DEPTH_MAX):
+        value = _read_ref_value(path, ref) if ref == "HEAD" or is_ref_name(ref) else ""
+        if not value.startswith(_SYMBOLIC):
+            return value
+        ref = value.removeprefix(_SYMBOLIC)
+    return ""
+
+
+def _read_ref_value(path: Path, ref: str) -> str:
+    # The loose ref first: `git pack-refs` writes the packed one before it deletes the loose one.
+    return _read_loose_ref(path, ref) or _read_packed_refs(path).oids.get(ref, "")
+
+
+def _iter_ref_names(path: Path, prefix: str, after: str = "") -> Iterator[str]:
+    start = prefix + after
+    loose = sorted(ref for ref in list_loose_ref_names(path, prefix) if ref > start)
+    names = _read_packed_refs(path).names
+    following = (names[index] for index in range(bisect.bisect_right(names, start), len(names)))
+    packed = itertools.takewhile(lambda ref: ref.startswith(prefix), following)
+    return (ref for ref, _ in itertools.groupby(heapq.merge(loose, packed)))
+
+
+def list_loose_ref_names(path: Path, prefix: str = "refs/") -> list[str]:
+    """Returns the names of the refs in the directory `prefix` that have a file of their own."""
+    refs = (f"{directory.relative_to(path)}/{file}" for directory, _, files in (path / prefix).walk() for file in files)
+    return [ref for ref in refs if check_ref_format(_encode_ref(ref))]
 
 
 def _read_loose_ref(path: Path, ref: str) -> str | None:
@@ -447,17 +480,32 @@ def _read_loose_ref(path: Path, ref: str) -> str | None:
     return content
 
 
-def _read_packed_ref(container: DiskRefsContainer, path: Path, ref: str) -> str | None:
+class _PackedRefs(NamedTuple):
+    oids: dict[str, str]
+    names: list[str]
+    """Sorted."""
+
+
+def _read_packed_refs(path: Path) -> _PackedRefs:
     file = path / "packed-refs"
     try:
-        if not file.stat().st_size:  # git always writes a header
-            raise DamagedFileError(file, "it is empty", REPOSITORY_FIX)
-        value = container.get_packed_refs().get(_encode_ref(ref))
+        status = file.stat()
     except FileNotFoundError:
-        return None
+        return _PackedRefs({}, [])
+    if not status.st_size:  # git always writes a header
+        raise DamagedFileError(file, "it is empty", REPOSITORY_FIX)
+    return _parse_packed_refs(file, (status.st_ino, status.st_size, status.st_ctime_ns))
+
+
+@functools.lru_cache(maxsize=16)
+def _parse_packed_refs(file: Path, _version: tuple[int, ...]) -> _PackedRefs:
+    """Parses each version of the file once. Git notices a new version by the same attributes."""
+    try:
+        packed = DiskRefsContainer(os.fsencode(file.parent)).get_packed_refs()
     except PackedRefsException as error:
         raise DamagedFileError(file, str(error), REPOSITORY_FIX) from error
-    return None if value is None else value.decode()
+    oids = {ref.decode(errors="surrogateescape"): oid.decode() for ref, oid in packed.items()}
+    return _PackedRefs(oids, sorted(oids))
 
 
 def require_deleted(path: Path, ref: str) -> None:

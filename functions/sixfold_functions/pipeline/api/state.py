@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -16,6 +16,7 @@ from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Phase, Run, Stage
+from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 PAGE_SIZE = 100
@@ -31,7 +32,7 @@ def _to_descending_key(*numbers: int) -> str:
     return "/".join(f"{10**14 - number:015d}" for number in numbers)
 
 
-def _paginate(request: CodePipelineRequest, member: str, items: Iterable[tuple[str, object]]) -> Result:
+def _paginate(request: CodePipelineRequest, member: str, items: paging.Items[object]) -> Result:
     return request.build_page(member, items, size=request.parameters.get("maxResults", PAGE_SIZE))
 
 
@@ -216,16 +217,15 @@ async def _get_execution(request: CodePipelineRequest) -> Result:
 
 async def _list_executions(request: CodePipelineRequest) -> Result:
     name = (await request.require_pipeline(request.parameters["pipelineName"])).name
-    executions = (await client.read_history(request.process)).executions(name)
-    if stage := request.parameters.get("filter", {}).get("succeededInStage", {}).get("stageName"):
-        executions = [
-            execution
-            for execution in executions
-            if stage in execution.stages and execution.stages[stage].status == model.SUCCEEDED
-        ]
-    page = _paginate(
-        request, "executions", ((_to_descending_key(execution.number), execution) for execution in executions)
-    )
+    history = await client.read_history(request.process)
+    stage = request.parameters.get("filter", {}).get("succeededInStage", {}).get("stageName")
+
+    def iter_after(key: str) -> Iterator[tuple[str, Execution]]:
+        for execution in history.iter_executions(name, is_skipped=lambda number: _to_descending_key(number) <= key):
+            if not stage or (stage in execution.stages and execution.stages[stage].status == model.SUCCEEDED):
+                yield _to_descending_key(execution.number), execution
+
+    page = _paginate(request, "executions", iter_after)
     return {**page, "pipelineExecutionSummaries": [_format_summary(execution) for execution in page["executions"]]}
 
 

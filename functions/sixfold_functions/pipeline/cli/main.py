@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+import itertools
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -65,7 +67,7 @@ def _find(
         raise errors.UsageError(f"{selector!r} is ambiguous; write one of: {', '.join(meanings)}")
     if ids:
         return history.find_execution(history.find_pipeline_id(ids[0]), ids[0])
-    executions = history.executions(name)
+    executions = history.iter_executions(name)
     return next(
         (
             candidate
@@ -239,9 +241,11 @@ async def list_(
     """
     history = await client.read_history(process)
     pipelines = [state for state in history.list_pipelines() if pipeline in (None, state.name)]
-    executions = [execution for state in pipelines for execution in history.executions(state.name)[:limit]]
-    executions.sort(key=lambda execution: -execution.started_at_ms)
-    views = [view.build_view(process, history, execution, tests=as_json) for execution in executions[:limit]]
+    by_pipeline = (history.iter_executions(state.name) for state in pipelines)
+    executions = heapq.merge(*by_pipeline, key=lambda execution: execution.started_at_ms, reverse=True)
+    views = [
+        view.build_view(process, history, execution, tests=as_json) for execution in itertools.islice(executions, limit)
+    ]
     return Result(views, view.render_table(views))
 
 

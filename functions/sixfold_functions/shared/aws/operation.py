@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Concatenate
 
@@ -124,13 +124,13 @@ class ApiRequest[D: Entries](iam.ApiCall):
     def build_page[T](
         self,
         member: str,
-        items: Iterable[tuple[str, T]],
+        items: paging.Items[T],
         *,
         size: int = PAGE_SIZE,
         cursor: str = "nextToken",
         code: str = "InvalidNextTokenException",
     ) -> Result:
-        """Returns a response with one page of `items` in the list `member`. Each item is (unique sort key, value).
+        """Returns a response with one page of `items` in the list `member`.
 
         The parameter named `cursor` selects the page. Raises AwsError with `code` if it is invalid.
         """

@@ -7,12 +7,20 @@ items.
 from __future__ import annotations
 
 import base64
+import itertools
 import operator
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
+
+type Items[T] = Iterable[tuple[str, T]] | Callable[[str], Iterable[tuple[str, T]]]
+"""Pairs of (unique sort key, value), in any order.
+
+A long list is a function instead, which yields the pairs after a key in order. Then only one page is read. The key for
+the first page is empty.
+"""
 
 
 @dataclass(frozen=True)
@@ -24,22 +32,20 @@ class Page[T]:
     """None on the last page."""
 
 
-def select_page[T](
-    items: Iterable[tuple[str, T]], *, token: str | None, size: int, scope: str, invalid_token: AwsError
-) -> Page[T]:
+def select_page[T](items: Items[T], *, token: str | None, size: int, scope: str, invalid_token: AwsError) -> Page[T]:
     """Returns the `size` items that follow `token`, or the first ones without a token.
 
-    Each item is (unique sort key, value). `scope` names the list, so that a token of another list is rejected. Raises
-    `invalid_token`.
+    `scope` names the list, so that a token of another list is rejected. Raises `invalid_token`.
     """
     prefix = f"{scope}/"
-    remaining = sorted(items, key=operator.itemgetter(0))
-    if token:
-        position = _decode(token)
-        if not position.startswith(prefix):
-            raise invalid_token
-        previous_key = position.removeprefix(prefix)
-        remaining = [(key, value) for key, value in remaining if key > previous_key]
+    position = _decode(token) if token else prefix
+    if not position.startswith(prefix):
+        raise invalid_token
+    previous_key = position.removeprefix(prefix)
+    if callable(items):
+        remaining = list(itertools.islice(items(previous_key), size + 1))
+    else:
+        remaining = sorted((item for item in items if not token or item[0] > previous_key), key=operator.itemgetter(0))
     values = [value for _, value in remaining[:size]]
     if len(remaining) <= size:
         return Page(values, None)
