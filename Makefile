@@ -123,6 +123,7 @@ bench.volume = bench.volume
 bench.deploy = bench.deploy
 bench.size = bench.size $(ONLY)
 bench.git = bench.git
+bench.scale = bench.scale --only=$(ONLY) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
 BENCH_NAMES = $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 

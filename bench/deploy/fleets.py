@@ -133,7 +133,7 @@ async def _per_minute(
     return count / (time.monotonic() - start_s) * 60
 
 
-async def _create_groups(system: System, groups: list[str]) -> None:
+async def create_groups(system: System, groups: list[str]) -> None:
     """Creates groups for the fleets of their names, as a user of the API does."""
     import boto3
 
@@ -155,7 +155,7 @@ async def rate(count: int, seconds: float) -> dict[str, float]:
     """Measures deployments to one instance each, from `CreateDeployment` until `GetDeployment` says `Succeeded`."""
     groups = [f"g-{index}" for index in range(count)]
     async with running() as system, connected([Agent(system, f"sim-{group}", group) for group in groups]):
-        await _create_groups(system, groups)
+        await create_groups(system, groups)
         artifact = await store_revision(system, write_revision(system.data_dir / "revision", 10_000))
         apis = [system.api() for _ in range(CALLERS)]
 
@@ -175,7 +175,7 @@ async def large_fleet(count: int) -> dict[str, float]:
     async with running() as system:
         agents = [Agent(system, f"sim-{index}", "large") for index in range(count)]
         async with connected(agents):
-            await _create_groups(system, ["large"])
+            await create_groups(system, ["large"])
             artifact = await store_revision(system, write_revision(system.data_dir / "revision", 1_000_000))
             api = system.api()
             gateway = (await system.pids())["gateway"]

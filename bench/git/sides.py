@@ -118,23 +118,23 @@ class Sixfold:
     def __init__(self, system: System, http: httpx.AsyncClient) -> None:
         self.system = system
         self.directory = system.data_dir / "clients"
-        self._http = http
+        self.http = http
         self._token = (system.data_dir / "credentials" / "bootstrap.token").read_text().strip()
         self._host = f"127.0.0.1:{system.port}"
 
     async def call(self, service: str, operation: str, **parameters: Any) -> Any:
         """Returns the result of an operation. Raises SideError and httpx.TransportError."""
         target = {"x-amz-target": f"{_TARGETS[service]}.{operation}", "content-type": "application/x-amz-json-1.1"}
-        request = self._http.build_request("POST", f"http://{self._host}/", json=parameters, headers=target)
+        request = self.http.build_request("POST", f"http://{self._host}/", json=parameters, headers=target)
         described = sigv4.Request("POST", "/", "", [("host", self._host), *target.items()])
         key = ("bootstrap", self._token)
         request.headers.update(
             sigv4.build_auth_headers(*key, described, request.content, service, "local", time.time())
         )
-        response = await self._http.send(request)
+        response = await self.http.send(request)
         if response.status_code != 200:
             raise SideError(f"{operation}: {response.status_code} {response.text[:500]}")
-        return response.json()
+        return response.json() if response.content else {}
 
     async def create(self, repository: str) -> str:
         await self.call("codecommit", "CreateRepository", repositoryName=repository)

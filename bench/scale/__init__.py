@@ -1,0 +1,1 @@
+"""`make bench NAME=scale`: whether an operation costs the same when a service holds ten times as much."""
