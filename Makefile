@@ -122,6 +122,7 @@ bench.kms = bench.kms
 bench.volume = bench.volume
 bench.deploy = bench.deploy
 bench.size = bench.size $(ONLY)
+bench.story = bench.story
 bench.git = bench.git
 bench.scale = bench.scale --only=$(ONLY) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 bench.mysql = bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
