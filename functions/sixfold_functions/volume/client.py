@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
+from sixfold.bus.base import Bus, Record, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
@@ -193,7 +193,7 @@ class VolumeClient:
         self.node_client = NodeClient(bus, registry=registry, clock=self._clock, volume=volume)
         """The client that sends read requests directly to individual storage nodes."""
         self._pending_appends = PendingReplies[AppendResult]()
-        self._listener: asyncio.Task[None] | None = None
+        self._stack = contextlib.AsyncExitStack()
         self.announced: VolumeDurableAdvanced | None = None
         """The writer's last announcement of the durable LSN; None if there was none."""
         self._membership_view = discovery.MembershipView(registry, volume)
@@ -210,42 +210,25 @@ class VolumeClient:
 
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.build_specs(self.volume))
-        await self.node_client.__aenter__()
-        try:
-            await self._start_listening()
-        except BaseException:
-            await self.node_client.__aexit__(None, None, None)
-            raise
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(self.node_client)
+            offsets = await self._load_announcements()
+            await stack.enter_async_context(topics.listen(self._bus, offsets, self._clock, self._on_record))
+            self._stack = stack.pop_all()
         return self
 
-    async def _start_listening(self) -> None:
+    async def _load_announcements(self) -> dict[TopicPartition, int]:
+        """Reads the durable LSN and the membership. Returns the offsets of later announcements."""
         end = (await self._bus.offsets(self._durable)).end
         for record in await topics.read_last_records(self._bus, self._topics.durable, 1):
             self._on_record(record)
             end = record.offset + 1  # announcements from here on are received, even those before the listener starts
-        members = discovery.get_partition(self.volume)
         self._membership_view, members_offset = await discovery.load(self._bus, self._registry, self.volume)
         self.node_client.set_membership(self.membership)
-        consumer = await self._bus.assign([self._durable, members], start=LATEST).__aenter__()
-        try:
-            await consumer.seek(self._durable, end)
-            await consumer.seek(members, members_offset)
-        except BaseException:
-            await consumer.__aexit__(None, None, None)
-            raise
-        self._listener = asyncio.create_task(self._listen(consumer), name="volume-durable")
+        return {self._durable: end, discovery.get_partition(self.volume): members_offset}
 
     async def __aexit__(self, *_: object) -> None:
-        await cancel_and_wait(*filter(None, (self._listener, self._rotations)))
-        await self.node_client.__aexit__(None, None, None)
-
-    async def _listen(self, consumer: Consumer) -> None:
-        try:
-            async for records in topics.follow(consumer, self._clock):
-                for record in records:
-                    self._on_record(record)
-        finally:
-            await consumer.__aexit__(None, None, None)
+        await self._stack.aclose()
 
     def _on_membership_record(self, record: Record) -> None:
         event = self._membership_view.on_record(record)
@@ -329,6 +312,7 @@ class VolumeClient:
         await keyring.unlock()
         if keyring.encryptor is not None and self._rotations is None:
             self._rotations = asyncio.create_task(keyring.follow_rotations(), name="volume-keys")
+            self._stack.push_async_callback(cancel_and_wait, self._rotations)
         self._keys_valid_until = self._clock.monotonic() + KEYS_VALID_S
 
     async def _request_append(self, records: Sequence[bytes], expires_at_ms: int) -> AppendResult:

@@ -1,8 +1,7 @@
 """Discovery of a volume's storage nodes: the memberships that its writers announced.
 
 The membership topic keeps all announcements. The last one is not always the newest membership, because a writer that
-was replaced may have published after the next writer. Use `MembershipListener` to follow changes, and `load` to read
-once.
+was replaced may have published after the next writer. Use `follow` to get each change, and `load` to read once.
 
 The topic also keeps each node's first acknowledgement to a writer. From it, a node with an empty log learns that it is
 not new, but has lost its log.
@@ -10,9 +9,8 @@ not new, but has lost its log.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
-from typing import Self
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
 
 import msgspec
 import structlog
@@ -20,8 +18,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import own_events
-from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.bus.base import Bus, Record, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeMembersAnnounced,
@@ -83,58 +80,22 @@ async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[Membershi
     return view, end
 
 
-class MembershipListener:
-    """Watches a volume's membership (the list of its nodes), and passes it to a callback at first and on each change.
+@contextlib.asynccontextmanager
+async def follow(
+    bus: Bus, registry: TypeRegistry, volume: str, clock: clocks.Clock, on_change: Callable[[Membership], None]
+) -> AsyncIterator[None]:
+    """Passes a volume's membership to `on_change` now, and after each change during the block."""
+    view, offset = await load(bus, registry, volume)
+    on_change(view.membership)
 
-    Use the listener as an async context manager.
-    """
+    def on_record(record: Record) -> None:
+        before = view.membership
+        view.on_record(record)
+        if view.membership is not before:
+            on_change(view.membership)
 
-    def __init__(
-        self,
-        bus: Bus,
-        *,
-        registry: TypeRegistry,
-        clock: clocks.Clock,
-        volume: str,
-        on_change: Callable[[Membership], None],
-    ) -> None:
-        self._bus = bus
-        self._registry = registry
-        self._clock = clock
-        self._on_change = on_change
-        self._view = MembershipView(registry, volume)
-        self._volume = volume
-        self._task: asyncio.Task[None] | None = None
-
-    @property
-    def membership(self) -> Membership:
-        """The newest membership that was announced."""
-        return self._view.membership
-
-    async def __aenter__(self) -> Self:
-        self._view, offset = await load(self._bus, self._registry, self._volume)
-        self._on_change(self.membership)
-        topic_partition = get_partition(self._volume)
-        consumer = self._bus.assign([topic_partition], start=LATEST)
-        await consumer.__aenter__()
-        await consumer.seek(topic_partition, offset)
-        self._task = asyncio.create_task(self._listen(consumer), name=f"volume-{self._volume}-members")
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        if self._task is not None:
-            await cancel_and_wait(self._task)
-
-    async def _listen(self, consumer: Consumer) -> None:
-        try:
-            async for records in topics.follow(consumer, self._clock):
-                before = self.membership
-                for record in records:
-                    self._view.on_record(record)
-                if self.membership is not before:
-                    self._on_change(self.membership)
-        finally:
-            await consumer.__aexit__(None, None, None)
+    async with topics.listen(bus, {get_partition(volume): offset}, clock, on_record):
+        yield
 
 
 def select_nodes(names: Iterable[str], placements: placement.Placements) -> list[str]:

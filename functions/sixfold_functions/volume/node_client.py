@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, Self
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import own_events
-from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
+from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait, discard_error
@@ -110,10 +110,8 @@ class NodeClient:
         self.volume = volume
         self._topics = placement.topics(volume)
         self._reply_partition = reply_partition
-        self._results = TopicPartition(self._topics.node_replies, 0)
-        self._consumer = bus.assign([self._results], start=LATEST)
         self._pending = PendingReplies[VolumeReadReplied]()
-        self._task: asyncio.Task[None] | None = None
+        self._stack = contextlib.AsyncExitStack()
         self._read_one_failures = 0
         self.set_membership(membership)
 
@@ -126,23 +124,19 @@ class NodeClient:
         self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
 
     async def __aenter__(self) -> Self:
-        end = (await self._bus.offsets(self._results)).end
-        await self._consumer.__aenter__()
-        await self._consumer.seek(self._results, end)
-        self._task = asyncio.create_task(self._listen(), name=f"volume-{self.volume}-read-results")
+        replies = TopicPartition(self._topics.node_replies, 0)
+        offsets = {replies: (await self._bus.offsets(replies)).end}
+        await self._stack.enter_async_context(topics.listen(self._bus, offsets, self._clock, self._on_record))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._task is not None:
-            await cancel_and_wait(self._task)
-        await self._consumer.__aexit__(None, None, None)
+        await self._stack.aclose()
 
-    async def _listen(self) -> None:
-        async for records in topics.follow(self._consumer, self._clock):
-            for record in records if self._pending else ():  # replies to other clients are long
-                reply = own_events.try_decode(self._registry, record)
-                if isinstance(reply, VolumeReadReplied):
-                    self.on_reply(reply)
+    def _on_record(self, record: Record) -> None:
+        if self._pending:  # replies to other clients are long
+            reply = own_events.try_decode(self._registry, record)
+            if isinstance(reply, VolumeReadReplied):
+                self.on_reply(reply)
 
     def on_reply(self, reply: VolumeReadReplied) -> None:
         """Passes a reply to the request that waits for it. Ignores replies to other clients."""

@@ -369,6 +369,13 @@ async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_
     return [states[url] for url in sorted(states) if states[url].last_lsn != topics.ABANDONED_LSN]
 
 
+async def read_announced_lsn(bus: Bus, registry: TypeRegistry, volume: str) -> int:
+    """The durable LSN that the volume's writer has announced last; 0 if the bus has no announcement."""
+    records = await topics.read_last_records(bus, placement.topics(volume).durable, 1)
+    event = own_events.try_decode(registry, records[0]) if records else None
+    return event.durable_lsn if isinstance(event, VolumeDurableAdvanced) else 0
+
+
 async def read_tracker_status(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:
     """The last status event of the function `volume.tracker`; None if there is none."""
     for record in await topics.read_last_records(bus, placement.topics(volume).status, 1):

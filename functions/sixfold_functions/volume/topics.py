@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
 import structlog
 
@@ -11,6 +13,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import (
+    LATEST,
     Bus,
     BusError,
     BusUnavailableError,
@@ -21,6 +24,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_functions.shared import zone_client
 from sixfold_functions.volume.protocol import placement
 
@@ -113,6 +117,27 @@ async def follow(consumer: Consumer, clock: clocks.Clock) -> AsyncIterator[Seque
             continue
         for records in fetched.values():
             yield records
+
+
+@contextlib.asynccontextmanager
+async def listen(
+    bus: Bus, offsets: Mapping[TopicPartition, int], clock: clocks.Clock, on_record: Callable[[Record], object]
+) -> AsyncIterator[None]:
+    """During the block, a task passes each record from `offsets` on to `on_record`."""
+
+    async def pass_on() -> None:
+        async for records in follow(consumer, clock):
+            for record in records:
+                on_record(record)
+
+    async with bus.assign(list(offsets), start=LATEST) as consumer:
+        for partition, offset in offsets.items():
+            await consumer.seek(partition, offset)
+        task = asyncio.create_task(pass_on(), name="volume-listener")
+        try:
+            yield
+        finally:
+            await cancel_and_wait(task)
 
 
 async def receive(channel: Channel, clock: clocks.Clock, *, wait_s: float, count: int = 1) -> list[Record]:

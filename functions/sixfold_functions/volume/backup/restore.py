@@ -336,6 +336,12 @@ async def read_origin(bus: Bus, volume: str, name: str, registry: TypeRegistry) 
     return event if isinstance(event, VolumeRestored) and event.volume == volume else None
 
 
+async def read_redo_ends(bus: Bus, volume: str) -> dict[int, int]:
+    """Returns the end offset of the partition of each of the first six nodes."""
+    redo = placement.topics(volume).redo
+    return {number: (await bus.offsets(TopicPartition(redo, number))).end for number in placement.PARTITION.values()}
+
+
 async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, clock: clocks.Clock) -> None:
     """Publishes the event `origin`, which tells the storage nodes of a new volume from which backup to start.
 
@@ -344,15 +350,7 @@ async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, 
     await bus.create_topics(topics.build_specs(origin.volume))
     names = placement.topics(origin.volume)
     record = publisher.create_record(origin, source="/volumes/restore", clock=clock, topic=names.redo)
-    ends = [
-        (await bus.offsets(TopicPartition(names.redo, node_placement.partition))).end
-        for node_placement in placement.INITIAL_PLACEMENTS
-    ]
-    empty = [
-        node_placement.partition
-        for node_placement, end in zip(placement.INITIAL_PLACEMENTS, ends, strict=True)
-        if end == 0
-    ]
+    empty = [partition for partition, end in (await read_redo_ends(bus, origin.volume)).items() if not end]
     await bus.publish([msgspec.structs.replace(record, partition=partition) for partition in empty])
     for node in placement.NODES:
         existing_origin = await read_origin(bus, origin.volume, node, registry)
@@ -436,6 +434,11 @@ def _register(archive: Archive, origin: VolumeRestored, base: snapshots.Snapshot
         raise RestoreError(f"volume {archive.volume}: the log or snapshot for the clone was just deleted; try again")
 
 
+def get_node_directories(data_dir: Path, volume: str) -> dict[str, Path]:
+    """Returns the directories of the first six nodes of `volume`, by their names."""
+    return {node: disk.get_node_directory(data_dir, volume, node) for node in placement.NODES}
+
+
 async def create_volume(
     bus: Bus,
     archive: Archive,
@@ -458,12 +461,8 @@ async def create_volume(
     After an interruption, call this function again with the same `at_ms`. If some directories already exist, start the
     volume instead: the other nodes create their logs. Raises RestoreError, StoreError, ObjectDamagedError and LogError.
     """
-    topics.build_specs(volume)  # checks the name
-    directories = (
-        {node: disk.get_node_directory(data_dir, volume, node) for node in placement.NODES}
-        if data_dir is not None
-        else {}
-    )
+    topics.check_name(volume)
+    directories = {} if data_dir is None else get_node_directories(data_dir, volume)
     existing_directories = [str(directory) for directory in directories.values() if directory.exists()]
     if existing_directories:
         raise RestoreError(f"volume {volume} already exists: {existing_directories[0]}; choose another name")

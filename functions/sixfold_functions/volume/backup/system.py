@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.bus.base import TopicPartition
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
@@ -165,10 +164,6 @@ def _store_requests(process: Process, url: str, requests: Mapping[str, _RestoreR
         directory.replace(volume, RESTORE_REQUEST.encode(request))
 
 
-def _get_node_directories(process: Process, volume: str) -> dict[str, Path]:
-    return {node: disk.get_node_directory(process.data_dir, volume, node) for node in placement.NODES}
-
-
 async def _build_request(process: Process, archive: Archive, at_ms: int | None, *, or_earlier: bool) -> _RestoreRequest:
     """Checks that the volume can be restored from the backup `archive`, and returns the request for that restore.
 
@@ -179,13 +174,7 @@ async def _build_request(process: Process, archive: Archive, at_ms: int | None, 
     bus = process.require_bus()
     target_ms = await asyncio.to_thread(restore.choose_time, archive, at_ms, or_earlier=or_earlier)
     await bus.create_topics(topics.build_specs(volume))
-    redo = placement.topics(volume).redo
-    end = max(
-        [
-            (await bus.offsets(TopicPartition(redo, node_placement.partition))).end
-            for node_placement in placement.INITIAL_PLACEMENTS
-        ]
-    )
+    end = max((await restore.read_redo_ends(bus, volume)).values())
     existing_origin = await _read_origin(process, volume)
     if (
         existing_origin is not None
@@ -193,9 +182,8 @@ async def _build_request(process: Process, archive: Archive, at_ms: int | None, 
         and (existing_origin.url, existing_origin.source, existing_origin.at_ms) == (archive.url, volume, target_ms)
     ):
         return _RestoreRequest(archive.url, existing_origin.timeline, target_ms)  # the same restore was interrupted
-    existing_directories = [
-        str(directory) for directory in _get_node_directories(process, volume).values() if directory.exists()
-    ]
+    directories = restore.get_node_directories(process.data_dir, volume)
+    existing_directories = [str(directory) for directory in directories.values() if directory.exists()]
     if existing_directories or end or (await bus.offsets(discovery.get_partition(volume))).end:
         leftover = existing_directories[0] if existing_directories else "records in its topics"
         raise restore.RestoreError(
@@ -219,9 +207,8 @@ async def _restore(
     await complete_restore(process, volume)
     origin = await _read_origin(process, volume)
     assert origin is not None
-    missing = {
-        node: directory for node, directory in _get_node_directories(process, volume).items() if not directory.exists()
-    }
+    directories = restore.get_node_directories(process.data_dir, volume)
+    missing = {node: directory for node, directory in directories.items() if not directory.exists()}
     if missing and process.bus_url.startswith("embedded"):
         await asyncio.to_thread(archive.select, origin.timeline)
         await asyncio.to_thread(

@@ -18,7 +18,6 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher, times
-from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.tasks import race
@@ -26,12 +25,11 @@ from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
-    VolumeDurableAdvanced,
     VolumeNodeAcknowledged,
     VolumeRedoBatch,
 )
 from sixfold_functions.shared import object_store
-from sixfold_functions.volume import discovery, node_client, settings, topics
+from sixfold_functions.volume import discovery, node_client, settings, status, topics
 from sixfold_functions.volume.backup import chain, keys, object_format, retention, snapshots
 from sixfold_functions.volume.backup.archive import OBJECT_BYTES_MAX, Archive, BackupError
 from sixfold_functions.volume.encryption import key_topic
@@ -130,9 +128,6 @@ class BackupService:
         self._archive = archive
         self._settings = backup_settings
         self._node_client = NodeClient(bus, registry=registry, clock=clock, volume=archive.volume)
-        self._members = discovery.MembershipListener(
-            bus, registry=registry, clock=clock, volume=archive.volume, on_change=self._node_client.set_membership
-        )
         self._tail: chain.Tail | None = None
         self._is_same_volume = False
         """Whether a comparison has shown that the backup belongs to this volume."""
@@ -169,7 +164,7 @@ class BackupService:
         self._is_continuous = True
         self._has_moved = has_moved
         self._former_urls = former_urls
-        async with self._node_client, self._members:
+        async with self._node_client, self._follow_members():
             if ready is not None:
                 ready()
             try:
@@ -181,11 +176,15 @@ class BackupService:
             finally:
                 await self._maintenance.stop()
 
+    def _follow_members(self) -> contextlib.AbstractAsyncContextManager[None]:
+        client = self._node_client
+        return discovery.follow(self._bus, self._registry, client.volume, self._clock, client.set_membership)
+
     async def _store_last_records(self) -> None:
         """Stores the records that the writer has announced as durable. Gives up after `STOP_TIMEOUT_S`."""
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
-                durable_lsn = await self._fetch_announced_lsn()
+                durable_lsn = await status.read_announced_lsn(self._bus, self._registry, self._archive.volume)
                 while self._archive.chain.last_lsn < durable_lsn:
                     await self._try_step(STOP_STATUS_TIMEOUT_S)
                     if self._archive.chain.last_lsn < durable_lsn:
@@ -196,11 +195,6 @@ class BackupService:
                 action="volume.backup.incomplete",
                 last_lsn=self._archive.chain.last_lsn,
             )
-
-    async def _fetch_announced_lsn(self) -> int:
-        records = await topics.read_last_records(self._bus, placement.topics(self._archive.volume).durable, 1)
-        event = own_events.try_decode(self._registry, records[0]) if records else None
-        return event.durable_lsn if isinstance(event, VolumeDurableAdvanced) else 0
 
     async def _try_step(self, status_timeout_s: float = node_client.STATUS_TIMEOUT_S) -> None:
         try:
@@ -227,7 +221,7 @@ class BackupService:
         The storage nodes are not asked to keep later records for this backup. A node returns a record only after the
         writer has told it that the record is durable. So the last records can be left out if no writer runs.
         """
-        async with self._node_client, self._members:
+        async with self._node_client, self._follow_members():
             durable_lsn = self._compute_durable_lsn(await self._node_client.fetch_statuses())
             deadline = self._clock.monotonic() + SINGLE_RUN_TIMEOUT_S
             while True:
@@ -239,7 +233,7 @@ class BackupService:
     def _compute_durable_lsn(self, acks: list[VolumeNodeAcknowledged]) -> int:
         """Returns the LSN up to which a write quorum has all records. `acks` holds the nodes' acknowledgements."""
         epoch = max((ack.epoch for ack in acks), default=0)
-        tracker = QuorumTracker(epoch=epoch, membership=self._members.membership)
+        tracker = QuorumTracker(epoch=epoch, membership=self._node_client.membership)
         for ack in acks:
             tracker.on_ack(ack)
         return tracker.durable_lsn
@@ -251,7 +245,7 @@ class BackupService:
 
         Raises StoreError, BackupError, ObjectDamagedError or BusError.
         """
-        membership = self._members.membership
+        membership = self._node_client.membership
         requested_at_ms = clocks.now_ms(self._clock)
         acks = await self._filter_current_timeline(await self._node_client.fetch_statuses(status_timeout_s))
         assert self._tail is not None

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -13,7 +14,8 @@ from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher
-from sixfold.bus.base import LATEST, Record, TopicPartition
+from sixfold.bus import own_events
+from sixfold.bus.base import Record, TopicPartition
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -230,8 +232,14 @@ async def request_scrub(
     requests = {node: VolumeScrubRequested(volume=volume, node=node, request_id=uuid.uuid4().hex) for node in nodes}
     waiting = {request.request_id for request in requests.values()}
     reports: dict[str, VolumeScrubReported] = {}
-    async with bus.assign([results], start=LATEST) as consumer:
-        await consumer.seek(results, (await bus.offsets(results)).end)
+    received = asyncio.Queue[VolumeScrubReported]()
+
+    def on_record(record: Record) -> None:
+        event = own_events.try_decode(process.registry, record)
+        if isinstance(event, VolumeScrubReported) and event.request_id in waiting:
+            received.put_nowait(event)
+
+    async with topics.listen(bus, {results: (await bus.offsets(results)).end}, process.clock, on_record):
         for node, request in requests.items():
             record = publisher.create_record(
                 request,
@@ -241,35 +249,11 @@ async def request_scrub(
                 topic=names.node_requests,
             )
             await bus.publish([record])
-        stream = topics.follow(consumer, process.clock)
-        try:
+        with contextlib.suppress(TimeoutError):
             while waiting:
-                async with asyncio.timeout(silence_s):
-                    for report in await _receive_reports(process, stream, waiting):
-                        reports[report.node] = report
-                        on_report(report)
-                        if report.done:
-                            waiting.discard(report.request_id)
-        except TimeoutError:
-            pass
+                report = await asyncio.wait_for(received.get(), silence_s)
+                reports[report.node] = report
+                on_report(report)
+                if report.done:
+                    waiting.discard(report.request_id)
     return reports
-
-
-async def _receive_reports(
-    process: Process, stream: AsyncIterator[Sequence[Record]], waiting: set[str]
-) -> list[VolumeScrubReported]:
-    """Waits for the next progress reports from storage nodes that are checking their logs, and returns them.
-
-    Reads records from `stream`, and keeps only the reports whose request id is in `waiting`.
-    """
-    while True:
-        reports = []
-        for record in await anext(stream):
-            try:
-                event = process.registry.decode(record.value, record.headers)
-            except ValueError:
-                continue
-            if isinstance(event, VolumeScrubReported) and event.request_id in waiting:
-                reports.append(event)
-        if reports:
-            return reports

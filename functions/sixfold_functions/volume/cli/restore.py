@@ -16,6 +16,7 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.process import Process
 from sixfold_functions.volume import deletion, discovery, disk, node_client, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
@@ -199,7 +200,8 @@ async def _create_from_options(
         raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
     store = backups.open_store(ctx, source)
     try:
-        created = await _create(ctx, new, at_ms, lsn, store.url, volume, shared=shared)
+        async with base.process(ctx) as process:
+            created = await _create(process, Backup(process, volume, store.url), new, at_ms, lsn, shared=shared)
     except object_format.ObjectDamagedError as error:
         options = f"--volume {volume} --from {store.url}"
         raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {options}") from error
@@ -216,40 +218,27 @@ def _format_created(created: CreatedVolume) -> str:
 
 
 async def _create(
-    ctx: typer.Context,
-    new: str,
-    at_ms: int | None,
-    lsn: int | None,
-    url: str,
-    volume: str,
-    *,
-    shared: bool,
+    process: Process, backup: Backup, new: str, at_ms: int | None, lsn: int | None, *, shared: bool
 ) -> CreatedVolume:
-    async with base.process(ctx) as process:
-        started = process.clock.monotonic()
-        backup = Backup(process, volume, url)
-        if shared and at_ms is None:
-            await backup.update()
-        with Wait(f"restoring volume {new}") as wait:
-            restored = await backup.restore(
-                new,
-                at_ms,
-                shared=shared,
-                lsn=lsn,
-                progress=lambda done, last_lsn: wait.count(done, last_lsn, "records"),
-            )
-        return CreatedVolume(
-            volume=new,
-            source=volume,
-            url=restored.origin.url,
-            at=times.format_optional_time(restored.origin.at_ms),
-            at_ms=restored.origin.at_ms,
-            first_lsn=restored.origin.first_lsn,
-            last_lsn=restored.origin.last_lsn,
-            shared=shared,
-            directories=[str(directory) for directory in restored.directories],
-            seconds=process.clock.monotonic() - started,
+    started = process.clock.monotonic()
+    if shared and at_ms is None:
+        await backup.update()
+    with Wait(f"restoring volume {new}") as wait:
+        origin, directories = await backup.restore(
+            new, at_ms, shared=shared, lsn=lsn, progress=lambda done, last_lsn: wait.count(done, last_lsn, "records")
         )
+    return CreatedVolume(
+        volume=new,
+        source=backup.volume,
+        url=origin.url,
+        at=times.format_optional_time(origin.at_ms),
+        at_ms=origin.at_ms,
+        first_lsn=origin.first_lsn,
+        last_lsn=origin.last_lsn,
+        shared=shared,
+        directories=[str(directory) for directory in directories],
+        seconds=process.clock.monotonic() - started,
+    )
 
 
 def serve(ctx: typer.Context, new: backups.New, as_json: output.JsonOption = False) -> None:

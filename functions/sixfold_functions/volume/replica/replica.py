@@ -291,9 +291,7 @@ class VolumeReplica:
         self._start_lsn = start_lsn
         self._topics = placement.topics(volume)
         self.node_client = NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
-        self._members = discovery.MembershipListener(
-            bus, registry=registry, clock=self.clock, volume=volume, on_change=self._set_membership
-        )
+        self._stack = contextlib.AsyncExitStack()
         self._selector = NodeSelector(volume, self.zone)
         self.core = Replica(volume, start_lsn=start_lsn or 0)
         self._applied_lsn = self.core.delivered_lsn
@@ -372,9 +370,10 @@ class VolumeReplica:
 
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.build_specs(self.volume))
-        await self.node_client.__aenter__()
+        await self._stack.enter_async_context(self.node_client)
         try:
-            await self._members.__aenter__()
+            members = discovery.follow(self._bus, self.registry, self.volume, self.clock, self._set_membership)
+            await self._stack.enter_async_context(members)
             await self._start()
         except BaseException:
             await self._stop()
@@ -443,8 +442,7 @@ class VolumeReplica:
 
     async def _stop(self) -> None:
         await cancel_and_wait(*self._tasks)
-        await self._members.__aexit__(None, None, None)
-        await self.node_client.__aexit__(None, None, None)
+        await self._stack.aclose()
         self._fail(errors.VolumeError(f"volume {self.volume}: {self.name} was closed"))
 
     # -- input ----------------------------------------------------------------------------------------------------

@@ -46,8 +46,7 @@ class LogStartFile:
     def open(self) -> None:
         """Reads the file or creates it. Raises LogFailedError."""
         try:
-            file = self._disk.open(self._directory / FILE, create=True)
-            try:
+            with contextlib.closing(self._disk.open(self._directory / FILE, create=True)) as file:
                 if file.size() < 2 * _SLOT_BYTES:
                     file.write_at(0, bytes(2 * _SLOT_BYTES))  # reserves the disk space now
                     file.fdatasync()
@@ -56,8 +55,6 @@ class LogStartFile:
                     (*_decode_slot(disk.read_or_zeros(file, slot * _SLOT_BYTES, _SLOT.size)), 1 - slot)
                     for slot in (0, 1)
                 ]
-            finally:
-                file.close()
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
         self.segment, self.lsn, self._slot = max(slots)
@@ -70,12 +67,9 @@ class LogStartFile:
         assert (segment, lsn) >= (self.segment, self.lsn), (segment, lsn, self.segment, self.lsn)
         data = _SLOT.pack(segment, lsn, 0)[:-4]
         try:
-            file = self._disk.open(self._directory / FILE)
-            try:
+            with contextlib.closing(self._disk.open(self._directory / FILE)) as file:
                 file.write_at(self._slot * _SLOT_BYTES, data + zlib.crc32(data).to_bytes(4, "big"))
                 file.fdatasync()
-            finally:
-                file.close()
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
         self.segment = segment

@@ -17,7 +17,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import race
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
@@ -50,11 +50,8 @@ class ScrubPosition(msgspec.Struct, frozen=True):
 def load_position(repair: SegmentRepair) -> ScrubPosition:
     """Reads from the file `scrub` how far the log was checked. Returns the log's start if the file is unusable."""
     try:
-        file = repair.disk.open(repair.directory / FILE)
-        try:
+        with contextlib.closing(repair.disk.open(repair.directory / FILE)) as file:
             position = msgspec.json.decode(file.read_at(0, file.size()), type=ScrubPosition)
-        finally:
-            file.close()
     except OSError, msgspec.DecodeError:
         return ScrubPosition()  # this only costs another pass
     if not 1 <= position.segment <= repair.log.newest + 1 or position.row > len(repair.rows):
@@ -64,13 +61,10 @@ def load_position(repair: SegmentRepair) -> ScrubPosition:
 
 def save_position(repair: SegmentRepair, position: ScrubPosition) -> None:
     """Saves how far the log was checked in the file `scrub`, without fsync: if the file is lost, the check repeats."""
-    with contextlib.suppress(OSError):
-        file = repair.disk.open(repair.directory / FILE, create=True)
-        try:
-            file.truncate(0)
-            file.write_at(0, msgspec.json.encode(position))
-        finally:
-            file.close()
+    path = repair.directory / FILE
+    with contextlib.suppress(OSError), contextlib.closing(repair.disk.open(path, create=True)) as file:
+        file.truncate(0)
+        file.write_at(0, msgspec.json.encode(position))
 
 
 class Scrub:
@@ -340,11 +334,7 @@ class Scrubber:
     async def run(self) -> None:
         """Checks and repairs the log until cancelled. Raises LogFailedError, which stops the node."""
         self._repair.remove_temporary_files()
-        report_task = asyncio.create_task(self._report_progress(), name="volume-scrub-reports")
-        try:
-            await self._run()
-        finally:
-            await cancel_and_wait(report_task)
+        await race(self._run(), self._report_progress())
 
     async def _run(self) -> None:
         background = self._scrub_in_background()

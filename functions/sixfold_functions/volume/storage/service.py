@@ -25,7 +25,7 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     TopicPartition,
 )
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -136,27 +136,20 @@ class StorageService:
             if ready is not None:
                 ready()
             self._log.info("node started", action="volume.node.started", position=start, **self._get_lsns())
-            tasks = [
-                asyncio.create_task(work, name=name)
-                for name, work in (
-                    ("redo", self._consume(redo)),
-                    ("links", self._links.watch()),
-                    ("acks", self._send_acks(redo)),
-                    ("reads", self._serve_requests(reads)),
-                    ("gossip", self._gossip.run()),
-                    ("state sync", self._state_sync.run()),
-                    ("collection", garbage_collector.run(self._node.collector, self._clock)),
-                    ("scrub", self._scrubber.run()),
-                    ("stop", stopping.wait()),
-                )
-            ]
             try:
-                done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    task.result()
+                await race(
+                    self._consume(redo),
+                    self._links.watch(),
+                    self._send_acks(redo),
+                    self._serve_requests(reads),
+                    self._gossip.run(),
+                    self._state_sync.run(),
+                    garbage_collector.run(self._node.collector, self._clock),
+                    self._scrubber.run(),
+                    stopping.wait(),
+                )
             finally:
-                tasks += self._peer_replies
-                await cancel_and_wait(*tasks)
+                await cancel_and_wait(*self._peer_replies)
         self._log.info("node stopped", action="volume.node.stopped", **self._get_lsns())
 
     def _get_lsns(self) -> dict[str, int]:

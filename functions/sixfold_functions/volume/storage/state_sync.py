@@ -18,7 +18,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, BusError, NewRecord
 from sixfold.concurrency.backoff import Backoff
-from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.concurrency.tasks import race
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
@@ -86,11 +86,7 @@ class StateSync:
 
         Runs until cancelled. An error in the node's log is raised, and stops the node.
         """
-        report_task = asyncio.create_task(self._report_read_point(), name="volume-state-sync-read-point")
-        try:
-            await self._run()
-        finally:
-            await cancel_and_wait(report_task)
+        await race(self._run(), self._report_read_point())
 
     async def _run(self) -> None:
         before = self._summarize_log()
