@@ -274,6 +274,20 @@ def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_
         assert "before" in sixfold.run_ok("volume", "read")
 
 
+@pytest.mark.integrity
+def test_a_volume_is_not_deleted_with_records_that_its_backup_lacks(tmp_path: Path) -> None:
+    sixfold = Sixfold(tmp_path / "data")
+    with running(sixfold, *UP, ready="Sixfold is up"):
+        sixfold.run_ok("volume", "append", "--data", "backed up", "--timeout", "60")
+        eventually_sync(lambda: get_backed_up_lsn(sixfold) == 1, "it is backed up")
+        sixfold.run_ok("stop", "volume.backup")
+        sixfold.run_ok("volume", "append", "--data", "only on the nodes", "--timeout", "60")
+    error = " ".join(sixfold.run_failing("volume", "delete", "default", "--yes", code=2).split())
+    assert "has records up to LSN 2" in error
+    assert disk.get_node_directory(sixfold.data_dir, "default", "a1").exists()
+    sixfold.run_ok("volume", "delete", "default", "--yes", "--force")
+
+
 def test_a_volume_is_not_deleted_under_a_node_that_does_not_respond(tmp_path: Path) -> None:
     sixfold = Sixfold(tmp_path / "data")
     directory = disk.get_node_directory(sixfold.data_dir, "other", "a1")

@@ -17,7 +17,7 @@ from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold_functions.volume import deletion, discovery, disk, node_client, topics
+from sixfold_functions.volume import deletion, discovery, disk, node_client, status, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.backup.stores import VolumeStore
@@ -114,7 +114,7 @@ def delete(
     ctx: typer.Context,
     volume: Annotated[str, typer.Argument(help="Name of the volume.", metavar="NAME")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Delete it although no backup has its records.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Delete it although its backup lacks records.")] = False,
 ) -> Result:
     """Delete the topics of a stopped volume, and its nodes in this data directory. Its backup stays.
 
@@ -157,15 +157,21 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> list[str]:
                 raise errors.UsageError(f"nodes {', '.join(running)} of volume {volume} are running; stop them first")
         with deletion.lock_nodes(data_dir, volume):
             if not force:
-                await _check_backup(ctx, volume)
+                await _check_backup(ctx, volume, await status.read_announced_lsn(bus, process.registry, volume))
         return await deletion.delete_volume(process, volume)
 
 
-async def _check_backup(ctx: typer.Context, volume: str) -> None:
+async def _check_backup(ctx: typer.Context, volume: str, durable_lsn: int) -> None:
     backup = archive.Archive(backups.open_store(ctx, None), volume)
     await asyncio.to_thread(backup.refresh)
     if not backup.chain.last_lsn:
         raise errors.UsageError(f"{backup.url} has no records of volume {volume}; to lose them all, add --force")
+    if backup.chain.last_lsn < durable_lsn:
+        raise errors.UsageError(
+            f"volume {volume} has records up to LSN {durable_lsn}, but its backup in {backup.url} ends at LSN "
+            f"{backup.chain.last_lsn}; run the volume until `sixfold volume list-backups` shows them, or add --force to "
+            "lose them"
+        )
 
 
 @command()
