@@ -32,7 +32,7 @@ def provide() -> str:
         if not _PROGRAM.exists():
             if not shutil.which("micromamba"):
                 return "SeaweedFS is missing; install micromamba, which fetches it"
-            options = ("--quiet", "--yes", "--prefix", str(_PREFIX), "--channel", "conda-forge")
+            options = ("--quiet", "--yes", "--prefix", str(_PREFIX), "--override-channels", "--channel", "conda-forge")
             subprocess.run(["micromamba", "create", *options, "seaweedfs"], check=True)
     finally:
         lock.release()
@@ -81,6 +81,7 @@ def run(
         eventually_sync(has_bucket, "SeaweedFS has created the bucket", _START_TIMEOUT_S, every_s=0.5)
         yield {
             "AWS_ENDPOINT_URL": endpoint,
+            "AWS_ENDPOINT_URL_S3": endpoint,  # a developer's own value would win
             "AWS_ACCESS_KEY_ID": credentials["accessKey"],
             "AWS_SECRET_ACCESS_KEY": credentials["secretKey"],
             "AWS_REGION": "us-east-1",

@@ -69,21 +69,12 @@ async def create_pruned_volume(system: System) -> None:
     backup.delete(min(backup.stored))
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "directory",
-        pytest.param("s3", marks=pytest.mark.slow),
-        pytest.param("seaweedfs", marks=[pytest.mark.slow, pytest.mark.long]),
-    ],
-)
+@pytest.mark.parametrize("kind", ["directory", pytest.param("seaweedfs", marks=pytest.mark.slow)])
 @pytest.mark.integrity
 async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_home(
     system: System, request: pytest.FixtureRequest, kind: str
 ) -> None:
-    system.url = f"s3://{request.getfixturevalue('bucket')}/sixfold" if kind == "s3" else system.store.as_uri()
-    if kind == "seaweedfs":
-        system.url = request.getfixturevalue("real_s3_url")
+    system.url = request.getfixturevalue("real_s3_url") if kind == "seaweedfs" else system.store.as_uri()
     settings.write(system.data_dir, settings.SystemBackupSettings(url=system.url, started_ms=0))
     await create_pruned_volume(system)
     await system.step()
