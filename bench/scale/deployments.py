@@ -40,10 +40,11 @@ async def prepare(side: Sixfold) -> AsyncIterator[Fill]:
     artifact = await fleets.store_revision(system, fleets.write_revision(system.data_dir / "revision", 1000))
     existing = 1
 
-    async def start() -> None:
+    async def start() -> str:
         info = await api.wait_for_end(await api.create("web", GROUP, artifact))
         if info["status"] != "Succeeded":
             raise SideError(f"a deployment has failed: {info}")
+        return str(info["deploymentId"])
 
     async def fill(count: int) -> dict[str, Operation]:
         nonlocal existing
@@ -51,15 +52,16 @@ async def prepare(side: Sixfold) -> AsyncIterator[Fill]:
         existing = count
         async with open_bus(data_dir=system.data_dir) as bus:
             await Publisher(bus, source="/bench").publish(*(_copy(original, age) for age in reversed(ages)))
+        newest = await start()
         names = {"applicationName": "web", "deploymentGroupName": GROUP}
         return {
             "start": Operation(start),
-            "get_api": Operation(lambda: api.call("GetDeployment", deploymentId=original.deployment_id)),
+            "get_api": Operation(lambda: api.call("GetDeployment", deploymentId=newest)),
             "list_api": Operation(lambda: api.call("ListDeployments")),
             "list_group_api": Operation(lambda: api.call("ListDeployments", **names)),
             "list_cli": Operation(lambda: system.run("deploy", "list")),
             "page": open_page(system, side.http, "deployments"),
-            "detail_page": open_page(system, side.http, "deployments", id=original.deployment_id),
+            "detail_page": open_page(system, side.http, "deployments", id=newest),
         }
 
     with contextlib.closing(api.connection):
