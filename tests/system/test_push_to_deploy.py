@@ -10,7 +10,6 @@ from typing import Any
 
 import httpx
 import pytest
-from examples.demo import system
 from tests.framework.cli.commands import Sixfold
 from tests.support import leftovers
 from tests.support.checkout import Checkout
@@ -32,7 +31,6 @@ async def tree(tmp_path: Path) -> AsyncIterator[ProcessTree]:
         yield tree
     finally:
         code = await tree.stop()
-        await system.stop_deployed_services(tree.data_dir)
     assert code == 0, tree.log[-2000:]
     await leftovers.wait_until_none_left(tree.data_dir)
 

@@ -118,9 +118,11 @@ class _Agents:
                 400,
                 f"found after={after[:40]!r} and wait={wait[:40]!r}; expected after=NUMBER (-1 for the start) and wait=SECONDS",
             )
-        await self._record_seen(agent, first=after == "-1" and float(wait) == 0)
+        is_first = after == "-1" and float(wait) == 0
+        await self._record_seen(agent, first=is_first)
         envelopes = await self.command_queue.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
-        role = bool(envelopes) and await has_profile(self._process, agent.name)
+        may_run_scripts = is_first or bool(envelopes)  # after its first poll, an agent may restart applications
+        role = may_run_scripts and await has_profile(self._process, agent.name)
         deleted_groups = await self._select_deleted(request.query_params.get("groups", ""))
         response = messages.Commands(envelopes, role, deleted_groups, self._gateway_urls)
         return Response(msgspec.json.encode(response), media_type="application/json")

@@ -455,7 +455,9 @@ async def test_a_start_that_fails_says_why_and_leaves_nothing(
 
 
 async def test_deployed_services_stop_and_start_with_the_system(tmp_path: Path) -> None:
-    start = 'tail -f /dev/null >/dev/null 2>&1 & echo $! $BUNDLE_COMMIT >> "$INSTANCE_ROOT/starts"'
+    start = """[ ! -e "$INSTANCE_ROOT/broken" ] && [ -n "$AWS_CONTAINER_CREDENTIALS_FULL_URI" ] || exit 3
+    tail -f /dev/null >/dev/null 2>&1 & echo $! $BUNDLE_COMMIT >> "$INSTANCE_ROOT/starts"
+    """
     files = hooks(ApplicationStart=start, ValidateService='echo >> "$INSTANCE_ROOT/validations"')
     directory = write_files(tmp_path / "web", files)
     sixfold = Sixfold(tmp_path / "data")
@@ -468,6 +470,8 @@ async def test_deployed_services_stop_and_start_with_the_system(tmp_path: Path) 
 
     def stop_and_start() -> None:
         with run_detached(sixfold, "--only", "deploy"):
+            sixfold.run_ok("iam", "roles", "create", "web", "--for-instances")
+            sixfold.run_ok("deploy", "instances", "associate-profile", "web", *fleet.INSTANCES)
             create = ("deploy", "create", "--group", "production", "--application", "web", "--config", "AllAtOnce")
             sixfold.run_ok(*create, "--directory", str(directory), "--revision", "v1")
             sixfold.run_ok("stop", "deploy.agent")
@@ -475,9 +479,11 @@ async def test_deployed_services_stop_and_start_with_the_system(tmp_path: Path) 
             assert read_starts() == [[(True, "v1")]] * 3, "a restart of the agent changes nothing"
             assert sixfold.run_ok("down").strip() == "the system is stopped"
             assert read_starts() == [[(False, "v1")]] * 3
+        (roots[0] / "broken").touch()
         with run_detached(sixfold, "--only", "deploy"):
-            assert read_starts() == [[(False, "v1"), (True, "v1")]] * 3
+            assert read_starts() == [[(False, "v1")], *[[(False, "v1"), (True, "v1")]] * 2]
+            assert "failed with exit code 3" in " ".join(sixfold.run_ok("logs", "deploy.agent").split())
 
     await asyncio.to_thread(stop_and_start)
-    assert read_starts() == [[(False, "v1"), (False, "v1")]] * 3
+    assert read_starts() == [[(False, "v1")], *[[(False, "v1"), (False, "v1")]] * 2]
     assert [(root / "validations").read_text() for root in roots] == ["\n"] * 3
