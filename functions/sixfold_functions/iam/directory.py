@@ -52,6 +52,9 @@ AUDIENCES_MAX = 100
 SINGLE_USE_TAG = "sixfold:once"
 """Tag of an issuer. If its value is `true`, each token of the issuer can be used for one session only
 (`sts/service.py`)."""
+ATTACHED = "PermissionsPolicy"
+BOUNDARY = "PermissionsBoundary"
+"""The usages of a managed policy, as in AWS's `PolicyUsageFilter`."""
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Hosts from which keys may be fetched over http."""
@@ -256,6 +259,7 @@ class Directory:
             self.role_uses[event.name] = max(event, known_use, key=lambda use: use.used_at_ms)
             return
         self.changes += 1
+        vars(self).pop("holders", None)
         self.versions[_get_entry(event)] += 1
         match event:
             case IssuerRegistered():
@@ -280,6 +284,18 @@ class Directory:
                 _store(self.instances, event.instance, event)
             case AgentCredentialChanged():
                 self.agent_secrets[event.instance] = event.encrypted_secret
+
+    @functools.cached_property
+    def holders(self) -> Mapping[tuple[str, str], Sequence[User | Group | Role]]:
+        """Those who have a managed policy, by its ARN and its usage: `ATTACHED` or `BOUNDARY`."""
+        entities: list[User | Group | Role] = [*self.users.values(), *self.groups.values(), *self.roles.values()]
+        holders = collections.defaultdict(list)
+        for entity in entities:
+            for arn in entity.event.attached:
+                holders[arn, ATTACHED].append(entity)
+            if not isinstance(entity, Group) and entity.event.boundary:
+                holders[entity.event.boundary, BOUNDARY].append(entity)
+        return dict(holders)
 
     def find_managed_policy(self, arn: str) -> ManagedPolicy | None:
         """Returns a managed policy of the account or of AWS, or None."""

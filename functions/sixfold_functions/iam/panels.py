@@ -12,12 +12,12 @@ from typing import Any
 from urllib.parse import unquote
 
 from sixfold.dashboard import blocks
-from sixfold.dashboard.blocks import Block, Cell, Code, DescriptionList, Page, Table, Text, link
+from sixfold.dashboard.blocks import Block, Cell, Code, DescriptionList, Note, Page, Table, Text, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.aws import account
 from sixfold_functions.iam.directory import FRESH_S, read_directory
 
-ENTRIES_MAX = 1000
+PAGE_SIZE = 100
 
 
 def _build_policy_block(title: str, encoded: str) -> Text:
@@ -28,23 +28,27 @@ async def _show(view: View) -> Page:
     for kind in ("Role", "User"):
         if name := view.query.get(kind.lower()):
             return await _show_entity(view, kind, name)
-    page_blocks: list[Block] = []
-    for kind in ("Role", "User"):
-        if kind == "Role" or await view.is_allowed("iam:ListUsers", _format_arn_prefix("user")):
-            rows: list[Sequence[Cell]] = [
-                (
-                    link(name, "roles", **{kind.lower(): name})
-                    if await view.is_allowed(f"iam:Get{kind}", entity["Arn"], await _read_tags(view, kind, name))
-                    else name,
-                    Code(entity["Arn"]),
-                    blocks.time(entity["CreateDate"]),
-                )
-                for entity in (await view.call("iam", f"List{kind}s", MaxItems=ENTRIES_MAX))[f"{kind}s"]
-                if (name := entity[f"{kind}Name"])
-            ]
-            empty = f"None. See: sixfold iam {kind.lower()}s --help"
-            page_blocks.append(Table(f"{kind}s", (kind, "ARN", "Created"), rows, empty))
+    page_blocks = await _list_entities(view, "Role")
+    if await view.is_allowed("iam:ListUsers", _format_arn_prefix("user")):
+        page_blocks += await _list_entities(view, "User")
     return Page("Roles and users", page_blocks, refresh_s=None)
+
+
+async def _list_entities(view: View, kind: str) -> list[Block]:
+    """Returns a table with one page of the roles or users, and a link to the next page."""
+    noun = kind.lower()
+    after = {"Marker": marker} if (marker := view.query.get(f"after_{noun}")) else {}
+    page = await view.call("iam", f"List{kind}s", MaxItems=PAGE_SIZE, **after)
+    rows: list[Sequence[Cell]] = []
+    for entity in page[f"{kind}s"]:
+        name = entity[f"{kind}Name"]
+        may_get = await view.is_allowed(f"iam:Get{kind}", entity["Arn"], await _read_tags(view, kind, name))
+        label = link(name, "roles", **{noun: name}) if may_get else name
+        rows.append((label, Code(entity["Arn"]), blocks.time(entity["CreateDate"])))
+    table = Table(f"{kind}s", (kind, "ARN", "Created"), rows, f"None. See: sixfold iam {noun}s --help")
+    if not page["IsTruncated"]:
+        return [table]
+    return [table, Note(link(f"More {noun}s", "roles", **{f"after_{noun}": page["Marker"]}))]
 
 
 async def _read_tags(view: View, kind: str, name: str) -> Mapping[str, str]:

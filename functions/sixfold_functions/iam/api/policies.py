@@ -15,6 +15,8 @@ from sixfold_functions.iam import authorization, aws_policies, directory
 from sixfold_functions.iam.api import groups, operation, roles, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import (
+    ATTACHED,
+    BOUNDARY,
     Group,
     InvalidEntryError,
     ManagedPolicy,
@@ -46,9 +48,6 @@ class _EntityKind:
         self._name = name
         self._find = find
 
-    def _get_policies(self, request: OperationRequest) -> dict[str, str]:
-        return dict(self._find(request).event.policies)
-
     def _with_policies(self, request: OperationRequest, policies: dict[str, str]) -> Entity:
         event = self._find(request).event
         if isinstance(event, RoleDefined):
@@ -60,7 +59,7 @@ class _EntityKind:
 
     def put(self, request: OperationRequest) -> OperationResult:
         """Handles PutUserPolicy, PutGroupPolicy, PutRolePolicy."""
-        policies = self._get_policies(request) | {
+        policies = self._find(request).event.policies | {
             request.parameters["PolicyName"]: request.parameters["PolicyDocument"]
         }
         size = sum(compute_policy_size(text) for text in policies.values())
@@ -75,7 +74,7 @@ class _EntityKind:
     def get(self, request: OperationRequest) -> OperationResult:
         """Handles GetUserPolicy, GetGroupPolicy, GetRolePolicy."""
         name = request.parameters["PolicyName"]
-        text = self._get_policies(request).get(name)
+        text = self._find(request).event.policies.get(name)
         if text is None:
             raise self._no_policy_error(name)
         return OperationResult(
@@ -88,12 +87,12 @@ class _EntityKind:
 
     def list_(self, request: OperationRequest) -> OperationResult:
         """Handles ListUserPolicies, ListGroupPolicies, ListRolePolicies."""
-        names = {name: name for name in self._get_policies(request)}
+        names = {name: name for name in self._find(request).event.policies}
         return OperationResult(operation.paginate(request, "PolicyNames", names, lambda name: name))
 
     def delete(self, request: OperationRequest) -> OperationResult:
         """Handles DeleteUserPolicy, DeleteGroupPolicy, DeleteRolePolicy."""
-        policies = self._get_policies(request)
+        policies = dict(self._find(request).event.policies)
         name = request.parameters["PolicyName"]
         if policies.pop(name, None) is None:
             raise self._no_policy_error(name)
@@ -223,11 +222,9 @@ def list_(request: OperationRequest) -> OperationResult:
     local_arns = [arn for arn, policy in request.directory.managed.items() if policy.event.path.startswith(prefix)]
     aws_arns = [arn for arn in aws_policies.list_all() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
     arns = [*(local_arns if scope != "AWS" else ()), *(aws_arns if scope != "Local" else ())]
-    if request.get("OnlyAttached"):
-        arns = [arn for arn in arns if _list_attached_to(request, arn) or _list_bounded_by(request, arn)]
-    if usage := request.get("PolicyUsageFilter"):
-        list_entities_of = _list_attached_to if usage == "PermissionsPolicy" else _list_bounded_by
-        arns = [arn for arn in arns if list_entities_of(request, arn)]
+    usage = request.get("PolicyUsageFilter")
+    if usage or request.get("OnlyAttached"):
+        arns = [arn for arn in arns if _list_holders(request, arn, usage)]
     return OperationResult(
         operation.paginate(request, "Policies", {arn: arn for arn in arns}, lambda arn: _format_summary(request, arn))
     )
@@ -243,7 +240,7 @@ def _format_summary(request: OperationRequest, arn: str) -> dict[str, Any]:
 def delete(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicy. The call is rejected if the policy is attached or has several versions."""
     policy = _find_local(request)
-    if _list_attached_to(request, policy.arn) or _list_bounded_by(request, policy.arn):
+    if _list_holders(request, policy.arn, None):
         raise AwsError("DeleteConflict", "Cannot delete a policy attached to entities.")
     if len(policy.event.versions) > 1:
         raise AwsError(
@@ -328,12 +325,9 @@ def delete_version(request: OperationRequest) -> OperationResult:
 def list_entities(request: OperationRequest) -> OperationResult:
     """Handles ListEntitiesForPolicy."""
     arn = _find(request).arn
-    usage = request.get("PolicyUsageFilter")
-    attached = [] if usage == "PermissionsBoundary" else _list_attached_to(request, arn)
-    bounded = [] if usage == "PermissionsPolicy" else _list_bounded_by(request, arn)
     holders = {
         f"{type(holder).__name__}/{holder.name}": holder
-        for holder in (*attached, *bounded)
+        for holder in _list_holders(request, arn, request.get("PolicyUsageFilter"))
         if request.get("EntityFilter") in (None, type(holder).__name__)
     }
     holders = operation.filter_by_path_prefix(request, holders, lambda holder: holder.event.path)
@@ -370,31 +364,23 @@ def _require_version(request: OperationRequest, event: PolicyChanged) -> str:
     return version
 
 
-def _list_attached_to(request: OperationRequest, arn: str) -> list[User | Group | Role]:
-    directory = request.directory
-    holders: tuple[User | Group | Role, ...] = (
-        *directory.users.values(),
-        *directory.groups.values(),
-        *directory.roles.values(),
-    )
-    return [holder for holder in holders if arn in holder.event.attached]
-
-
-def _list_bounded_by(request: OperationRequest, arn: str) -> list[User | Group | Role]:
-    holders: tuple[User | Role, ...] = (*request.directory.users.values(), *request.directory.roles.values())
-    return [holder for holder in holders if holder.event.boundary == arn]
+def _list_holders(request: OperationRequest, arn: str, usage: str | None) -> list[User | Group | Role]:
+    """Returns those who have a managed policy with `usage`, or with any usage if it is None."""
+    usages = [usage] if usage else [ATTACHED, BOUNDARY]
+    return [holder for name in usages for holder in request.directory.holders.get((arn, name), ())]
 
 
 def _format_policy(request: OperationRequest, managed: ManagedPolicy) -> dict[str, Any]:
     event = managed.event
+    holders = request.directory.holders
     return {
         "PolicyName": event.name,
         "PolicyId": event.policy_id,
         "Arn": managed.arn,
         "Path": event.path,
         "DefaultVersionId": event.default_version,
-        "AttachmentCount": len(_list_attached_to(request, managed.arn)),
-        "PermissionsBoundaryUsageCount": len(_list_bounded_by(request, managed.arn)),
+        "AttachmentCount": len(holders.get((managed.arn, ATTACHED), ())),
+        "PermissionsBoundaryUsageCount": len(holders.get((managed.arn, BOUNDARY), ())),
         "IsAttachable": True,
         "Description": event.description or None,
         "CreateDate": operation.to_datetime(event.created_at_ms),
