@@ -204,7 +204,7 @@ def evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Conte
     principals = [Principal("AWS", arn) for arn in call.caller.get_matching_arns(lookup.key.principal_ids)]
     root = Principal("AWS", ROOT_ARN)
     policy = get_key_policy(lookup.key)
-    full_context = {**context, **call.caller.conditions}
+    full_context = {**context, **call.caller.get_conditions()}
     direct = policies.evaluate([policy], policies.Request(action, lookup.arn, full_context, tuple(principals)))
     account = policies.evaluate([policy], policies.Request(action, lookup.arn, full_context, (*principals, root)))
     conditional = identity_verdict.conditional or direct.conditional or account.conditional

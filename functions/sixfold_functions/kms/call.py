@@ -33,11 +33,8 @@ class Caller:
     secret: str
     authorize: Callable[[str, str, Context], Verdict]
     """Evaluates the caller's own policies for (action, resource ARN, condition keys)."""
-    context: Context = field(default_factory=dict)
-    """Condition keys that describe the caller."""
-    get_conditions: Callable[[], Context] | None = None
-    """Returns the condition keys that describe the caller now. Used instead of `context` if they can change while this
-    object exists."""
+    get_conditions: Callable[[], Context] = dict
+    """Returns the condition keys that describe the caller now."""
     access_key_id: str = ""
     names: tuple[str, ...] = ()
     """Other ARNs by which policies and grants can refer to the caller."""
@@ -46,11 +43,6 @@ class Caller:
 
     def __repr__(self) -> str:
         return f"Caller({self.arn})"
-
-    @property
-    def conditions(self) -> Context:
-        """The current values of the IAM condition keys that describe the caller."""
-        return self.context if self.get_conditions is None else self.get_conditions()
 
     @property
     def arns(self) -> tuple[str, ...]:

@@ -23,7 +23,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
+from sixfold_events.types.kms import KmsCallsRecorded
 from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
 from sixfold_functions.kms import aws_json, key_store, signed_requests
@@ -153,28 +153,19 @@ class KeyService:
         return outcome.result
 
     async def _perform_change(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
+        """Sends the call to the function `kms.serve`, and reads its changes back. Raises AwsError or ReplyTimeoutError."""
         parameters = aws_json.encode_parameters(call.operation, call.parameters)
+        request = signed_requests.build_request(call.request_id, call.operation, _get_region(call), parameters)
+        if call.invocation_id:
+            request = msgspec.structs.replace(request, idempotency_key=call.derive_idempotency_key())
+        authenticated = _authenticate(call, engine)
+        client = await self._get_request_client()
         try:
-            request = signed_requests.build_request(call.request_id, call.operation, _get_region(call), parameters)
-            if call.invocation_id:
-                request = msgspec.structs.replace(request, idempotency_key=call.derive_idempotency_key())
-            reply = await self._send_request(request, _authenticate(call, engine), engine)
+            reply = await client.request(engine.sign_request(request, authenticated), authenticated.secret)
         except KmsError as rejection:
             raise AwsError(rejection.code, rejection.message) from rejection
-        return aws_json.parse_result(call.operation, reply.result)
-
-    async def _send_request(
-        self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine
-    ) -> KeyReplied:
-        """Sends `request` to the function `kms.serve`, and returns the reply.
-
-        Before returning, updates this process's view of the KMS keys with the changes that the request made. Raises
-        KmsError, AwsError or ReplyTimeoutError.
-        """
-        client = await self._get_request_client()
-        reply = await client.request(engine.sign_request(request, authenticated), authenticated.secret)
         await engine.catch_up(0.0)
-        return reply
+        return aws_json.parse_result(call.operation, reply.result)
 
     async def _get_request_client(self) -> KeyRequestClient:
         """Returns the client that sends requests to the function `kms.serve`.

@@ -11,10 +11,7 @@ import msgspec
 from sixfold import Context
 from sixfold import clock as clocks
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_events.types.kms import (
-    KeyReplied,
-    KeyRequested,
-)
+from sixfold_events.types.kms import KeyReplied, KeyRequested
 from sixfold_functions.kms import aws_json, signed_requests, uncommitted_changes
 from sixfold_functions.kms.audit import chains, records
 from sixfold_functions.kms.audit.records import TEXT_CHARS_MAX
@@ -108,27 +105,9 @@ def build_audit_record(
 
 
 def build_reply(
-    request: KeyRequested,
-    authenticated: AuthenticatedSession | None,
-    ctx: Context,
-    *,
-    key_id: str = "",
-    ciphertext_blob: bytes = b"",
-    sealed_plaintext: bytes = b"",
-    result: bytes = b"",
-    error_code: str = "",
-    error_message: str = "",
+    request: KeyRequested, authenticated: AuthenticatedSession | None, ctx: Context, **fields: Any
 ) -> KeyReplied:
-    """Builds the reply to a request, and signs it if the caller was authenticated."""
-    reply = KeyReplied(
-        request_id=request.request_id,
-        operation=request.operation,
-        replied_at_ms=clocks.now_ms(ctx.clock),
-        key_id=key_id,
-        ciphertext_blob=ciphertext_blob,
-        sealed_plaintext=sealed_plaintext,
-        result=result,
-        error_code=error_code,
-        error_message=error_message,
-    )
+    """Builds the reply to a request with the given `fields`, and signs it if the caller was authenticated."""
+    now_ms = clocks.now_ms(ctx.clock)
+    reply = KeyReplied(request_id=request.request_id, operation=request.operation, replied_at_ms=now_ms, **fields)
     return signed_requests.sign_reply(authenticated.secret, request, reply) if authenticated else reply

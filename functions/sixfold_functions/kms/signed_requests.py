@@ -71,11 +71,6 @@ def sign(secret: str, request: KeyRequested) -> bytes:
     return hmac.digest(_derive_key(secret, _REQUEST), digest(request), "sha256")
 
 
-def is_signed(secret: str, request: KeyRequested) -> bool:
-    """Returns whether the signature of a request is valid. Compares in constant time."""
-    return hmac.compare_digest(sign(secret, request), request.signature)
-
-
 def compute_reply_signature(secret: str, request: KeyRequested, reply: KeyReplied) -> bytes:
     """Signs `reply`, the reply to `request`, with `secret`. Returns the signature."""
     body = encryption_context.encode_record(
@@ -167,7 +162,7 @@ def build_request(
 
 def check_signature(request: KeyRequested, caller: Caller) -> None:
     """Raises AwsError if the signature of the request is invalid."""
-    if not is_signed(caller.secret, request):
+    if not hmac.compare_digest(sign(caller.secret, request), request.signature):
         raise AwsError(
             "InvalidSignatureException",
             "The request signature we calculated does not match the signature you provided.",

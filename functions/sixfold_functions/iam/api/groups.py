@@ -77,11 +77,9 @@ def update(request: OperationRequest) -> OperationResult:
 def list_renamed_arns(request: OperationRequest) -> list[str]:
     """Returns the ARN that the group will have after UpdateGroup. The caller needs permission for this ARN as well."""
     old = request.directory.groups.get(request.parameters["GroupName"])
-    return (
-        []
-        if old is None
-        else [format_group_arn(request.get("NewGroupName", old.name), request.get("NewPath", old.event.path))]
-    )
+    if old is None:
+        return []
+    return [format_group_arn(request.get("NewGroupName", old.name), request.get("NewPath", old.event.path))]
 
 
 def delete(request: OperationRequest) -> OperationResult:

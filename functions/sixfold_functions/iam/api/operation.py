@@ -131,26 +131,23 @@ def get_user(request: OperationRequest) -> User:
         if request.session.kind != sessions.USER:
             raise AwsError("ValidationError", "Must specify userName when calling with non-User credentials")
         name = request.session.name
-    user = request.directory.users.get(name)
-    if user is None:
-        raise not_found_error(f"The user with name {name}")
-    return user
+    return _get_entity(request.directory.users, "user", name)
 
 
 def get_role(request: OperationRequest) -> Role:
     """Returns the role in the parameter `RoleName`. Raises AwsError if it does not exist."""
-    role = request.directory.roles.get(request.get("RoleName", ""))
-    if role is None:
-        raise not_found_error(f"The role with name {request.get('RoleName')}")
-    return role
+    return _get_entity(request.directory.roles, "role", request.get("RoleName", ""))
 
 
 def get_group(request: OperationRequest) -> Group:
     """Returns the group in the parameter `GroupName`. Raises AwsError if it does not exist."""
-    group = request.directory.groups.get(request.get("GroupName", ""))
-    if group is None:
-        raise not_found_error(f"The group with name {request.get('GroupName')}")
-    return group
+    return _get_entity(request.directory.groups, "group", request.get("GroupName", ""))
+
+
+def _get_entity[T](entities: Mapping[str, T], noun: str, name: str) -> T:
+    if name not in entities:
+        raise not_found_error(f"The {noun} with name {name}")
+    return entities[name]
 
 
 def generate_unique_id(prefix: str, entropy: sessions.Entropy) -> str:

@@ -112,11 +112,9 @@ def list_renamed_arns(request: OperationRequest) -> list[str]:
     The caller needs permission for this new ARN as well as for the old one.
     """
     old = request.directory.users.get(request.parameters["UserName"])
-    return (
-        []
-        if old is None
-        else [format_user_arn(request.get("NewUserName", old.name), request.get("NewPath", old.event.path))]
-    )
+    if old is None:
+        return []
+    return [format_user_arn(request.get("NewUserName", old.name), request.get("NewPath", old.event.path))]
 
 
 def delete(request: OperationRequest) -> OperationResult:

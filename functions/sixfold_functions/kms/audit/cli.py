@@ -217,12 +217,13 @@ async def verify(
     verifiers = load_verifiers(ctx, key)
     saved = load_saved_checkpoints(from_checkpoint, verifiers)
     if file is None:
-        report = trails.verify(await read_trail(ctx, verifiers, archive), saved, _track_segments)
+        trail = await read_trail(ctx, verifiers, archive)
+        report = trails.verify(trail, saved, lambda numbers: _track(numbers, "checking the archive"))
     else:
         entries = read_entries(file)
         logged = read_checkpoints(checkpoints) if checkpoints else None
         report = trails.Report()
-        report.add(len(entries), check(with_progress(entries, "checking the entries"), logged, verifiers, saved))
+        report.add(len(entries), check(_track(entries, "checking the entries"), logged, verifiers, saved))
     problems = [problem._asdict() for problem in report.segment_problems]
     problems += [problem._asdict() for problem in report.problems]
     data = {
@@ -234,9 +235,10 @@ async def verify(
     return Result(data, _format_report(report), exit_code=1 if problems else 0)
 
 
-def _track_segments(numbers: range) -> Iterable[int]:
-    disabled = not numbers or not output.errors.is_terminal
-    return progress.track(numbers, "checking the archive", console=output.errors, transient=True, disable=disabled)
+def _track[T](items: Sequence[T], description: str) -> Iterable[T]:
+    """Yields `items`, and shows a progress bar on a terminal."""
+    disabled = not items or not output.errors.is_terminal
+    return progress.track(items, description, console=output.errors, transient=True, disable=disabled)
 
 
 @command(app, "list-segments")
@@ -335,15 +337,6 @@ app.command("list-checkpoints")(checkpoints)
 
 
 # Reading entries, checkpoints and verifier keys, from topics or files.
-
-PROGRESS_ENTRIES_MIN = 20_000
-"""Number of entries from which a progress bar is shown; verifying them takes about a second."""
-
-
-def with_progress(entries: Sequence[AuditRecordAppended], description: str) -> Iterable[AuditRecordAppended]:
-    """Yields the entries and shows a progress bar on a terminal if there are many."""
-    disabled = len(entries) < PROGRESS_ENTRIES_MIN or not output.errors.is_terminal
-    return progress.track(entries, description, console=output.errors, transient=True, disable=disabled)
 
 
 async def read_trail(

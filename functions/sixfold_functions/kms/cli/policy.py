@@ -105,7 +105,7 @@ def explain_call(
         authorize=lambda action, resource, request_context: identity.simulate(
             simulated, action, resource, {**request_context, **context}, directory=directory, now_s=now_s
         ),
-        context={**identity.build_principal_context(directory, simulated, now_s), **context},
+        get_conditions=lambda: {**identity.build_principal_context(directory, simulated, now_s), **context},
         names=identity.list_arns(session),
         unique_id=session.principal_id,
     )
@@ -129,7 +129,7 @@ def explain_call(
         return lookup.arn, own._replace(allowed=False, reason="there is no such key")
 
     principals = [Principal("AWS", arn) for arn in caller.get_matching_arns(lookup.key.principal_ids)]
-    request = Request(action, lookup.arn, {**request_context, **caller.context}, principals)
+    request = Request(action, lookup.arn, {**request_context, **caller.get_conditions()}, principals)
     named_policy = ("key policy", authorization.get_key_policy(lookup.key))
     verdict = authorization.evaluate_policies(call, lookup, action, request_context)
     by_policy = identity.add_resource_policy(own, named_policy, request, is_unknown, allowed=verdict.allowed)

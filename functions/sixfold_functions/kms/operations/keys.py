@@ -295,7 +295,7 @@ def validate_policy(call: Call, text: str, arn: str) -> StoredPolicy:
             raise AwsError("MalformedPolicyDocumentException", problem)
     if not call.get("BypassPolicyLockoutSafetyCheck"):
         names = [Principal("AWS", arn) for arn in (*call.caller.arns, authorization.ROOT_ARN)]
-        request = Request("kms:PutKeyPolicy", arn, call.caller.conditions, names)
+        request = Request("kms:PutKeyPolicy", arn, call.caller.get_conditions(), names)
         if not evaluate([policy], request).allowed:
             raise AwsError(
                 "MalformedPolicyDocumentException",
