@@ -324,11 +324,10 @@ class ApiCall:
         """Returns the verdict of the caller's policies. Audits nothing."""
         action = action or f"{self.call.service}:{self.call.operation}"
         request_tags = _as_map(self.parameters.get("tags") or self.parameters.get("Tags") or ())
-        keys = (*request_tags, *self.parameters.get("TagKeys", ()), *self.parameters.get("tagKeys", ()))
+        removed = (*self.parameters.get("TagKeys", ()), *self.parameters.get("tagKeys", ()))
         request_context = {
             **condition_keys.from_tags(resource, _as_map(tags)),
-            **{f"aws:RequestTag/{key}": (value,) for key, value in request_tags.items()},
-            **({"aws:TagKeys": keys} if keys else {}),
+            **condition_keys.from_request_tags(request_tags, removed),
             **(context or {}),
         }
         authorize = functools.partial(

@@ -10,7 +10,10 @@ import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from sixfold_functions.iam import actions, authorization, policy_check
+from sixfold_functions.iam.authentication import create_user_session
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.shared.policy import condition_keys, document
@@ -66,19 +69,7 @@ def build_session(
     if kind == "user" and name in directory.users:
         if tags:
             raise InvalidEntryError("a user has no session tags; use --condition aws:PrincipalTag/KEY=VALUE")
-        user = directory.users[name]
-        return sessions.Session(
-            access_key_id="",
-            kind=sessions.USER,
-            role="",
-            name=name,
-            principal_id=user.unique_id,
-            path=user.event.path,
-            policies=policies,
-            issued_at_s=int(now_s),
-            expires_at_s=int(now_s),
-            temporary=False,
-        )
+        return replace(create_user_session(directory.users[name], "", int(now_s)), policies=policies)
     raise InvalidEntryError(
         f"principal is {principal!r}; expected role/NAME, user/NAME or the ARN of an existing role or user"
     )

@@ -15,7 +15,7 @@ from typing import Any
 from sixfold_functions.kms import key_store, key_types
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.key_store import KeyLookup
-from sixfold_functions.shared.policy.condition_keys import REQUEST_TAG, RESOURCE_TAG
+from sixfold_functions.shared.policy.condition_keys import RESOURCE_TAG, from_request_tags
 
 Values = dict[str, tuple[str, ...]]
 Defaults = Mapping[str, tuple[str, Any]]
@@ -128,7 +128,5 @@ TAG_OPERATIONS = frozenset({"TagResource", "UntagResource"})
 
 def tag_condition_keys(call: Call) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys for the tags that a call adds or removes."""
-    tags = {tag["TagKey"]: (tag["TagValue"],) for tag in call.get("Tags") or ()}
-    names = (*tags, *(call.get("TagKeys") or ()))
-    context = {f"{REQUEST_TAG}{name}": value for name, value in tags.items()}
-    return context | ({"aws:TagKeys": names} if names else {})
+    tags = {tag["TagKey"]: tag["TagValue"] for tag in call.get("Tags") or ()}
+    return from_request_tags(tags, call.get("TagKeys") or ())

@@ -29,6 +29,7 @@ from sixfold_functions.iam.api_call import CallRecorder, get_caller, to_recorded
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, create_change_lock, publish_changes, read_directory
 from sixfold_functions.iam.sts import sessions
+from sixfold_functions.shared.policy import condition_keys
 from sixfold_functions.shared.policy.document import Verdict
 
 # All supported operations.
@@ -141,11 +142,8 @@ class IamService:
                 "InvalidClientTokenId",
                 "Temporary credentials of a user cannot call IAM; sign with the user's access key",
             )
-        context = dict(operation.context(request))
-        if tags := call.parameters.get("Tags"):
-            context |= {f"aws:RequestTag/{tag['Key']}": (tag["Value"],) for tag in tags}
-        if names := [tag["Key"] for tag in tags or ()] or call.parameters.get("TagKeys"):
-            context["aws:TagKeys"] = tuple(names)
+        tags = {tag["Key"]: tag["Value"] for tag in request.get("Tags", ())}
+        context = {**operation.context(request), **condition_keys.from_request_tags(tags, request.get("TagKeys", ()))}
         action = f"iam:{call.operation}"
         resource = operation.resource(request)
         permissions = [(action, arn) for arn in (resource, *operation.extra_resources(request))]

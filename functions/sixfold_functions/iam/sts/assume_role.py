@@ -385,14 +385,10 @@ def is_permitted(role: Role, caller: AssumeRoleCaller, action: str, context: Map
 
 
 def _build_context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
-    context: dict[str, tuple[str, ...]] = {
-        f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in call.tags.items()
-    }
+    context = condition_keys.from_request_tags(call.tags)
     context |= condition_keys.from_identity_tags(role.event.tags)
     context["sts:RoleSessionName"] = (call.session_name,)
     context["sts:DurationSeconds"] = (str(call.duration_s),)
-    if call.tags:
-        context["aws:TagKeys"] = tuple(call.tags)
     if call.transitive:
         context["sts:TransitiveTagKeys"] = call.transitive
     if call.external_id:
@@ -461,12 +457,8 @@ def federate(
     tags = parse_tags(parameters)
     caller = build_session_caller(directory, creator, now_s)
     resource = f"arn:aws:sts::{ACCOUNT}:federated-user/{parameters['Name']}"
-    context: dict[str, tuple[str, ...]] = {
-        f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in tags.items()
-    }
+    context = condition_keys.from_request_tags(tags)
     context["sts:DurationSeconds"] = (str(duration_s),)
-    if tags:
-        context["aws:TagKeys"] = tuple(tags)
     for action in (FEDERATE, trust_policy.TAG) if tags else (FEDERATE,):
         if not caller.authorize(action, resource, context).allowed:
             raise access_denied_error(caller, action, resource)

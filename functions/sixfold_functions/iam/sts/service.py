@@ -156,10 +156,7 @@ class StsService:
 
         new_session, credentials = await self._issue(call, caller.session, decide)
         response: dict[str, Any] = {
-            "AssumedRoleUser": {
-                "Arn": authorization.format_session_arn(new_session),
-                "AssumedRoleId": authorization.format_user_id(new_session),
-            },
+            "AssumedRoleUser": _format_role_user(new_session),
             "Credentials": _format_credentials(credentials),
         }
         if new_session.tags or new_session.policies or new_session.policy_arns:
@@ -343,18 +340,18 @@ def _parse_claimed_issuer(text: str) -> str:
 
 
 def _build_response(assumed: AssumedRole, credentials: sessions.Credentials) -> Mapping[str, Any]:
-    session = assumed.session
     identity = assumed.identity
     return {
         "SubjectFromWebIdentityToken": identity.subject,
         "Audience": identity.audience,
         "Provider": identity.issuer,
-        "AssumedRoleUser": {
-            "Arn": authorization.format_session_arn(session),
-            "AssumedRoleId": authorization.format_user_id(session),
-        },
+        "AssumedRoleUser": _format_role_user(assumed.session),
         "Credentials": _format_credentials(credentials),
     }
+
+
+def _format_role_user(session: sessions.Session) -> Mapping[str, str]:
+    return {"Arn": authorization.format_session_arn(session), "AssumedRoleId": authorization.format_user_id(session)}
 
 
 def _compute_packed_size(credentials: sessions.Credentials) -> int:

@@ -51,18 +51,7 @@ def _parse_target(call: Call) -> str:
 def create_alias(call: Call) -> Outcome:
     """Handles CreateAlias. Needs permission for the alias and for the key."""
     key = authorization.get_usable_key(call, key_ref=_parse_target(call))
-    return Outcome(
-        {},
-        key_store.format_key_arn(key),
-        (build_alias_event(call, validate_alias(call.get("AliasName", "")), key.key_id),),
-    )
-
-
-def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
-    """Returns the event that creates `alias` for a key.
-
-    Raises AwsError if the caller lacks permission, the alias exists, or the key has too many aliases.
-    """
+    alias = validate_alias(call.get("AliasName", ""))
     if alias.startswith(SYSTEM_PREFIX) and call.caller.kind != "Root":
         raise AwsError(
             "NotAuthorizedException", f"Aliases that begin with {SYSTEM_PREFIX} are reserved for the system."
@@ -72,12 +61,13 @@ def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
     if alias in region.aliases:
         arn = key_store.format_arn_prefix(region.name) + alias
         raise AwsError("AlreadyExistsException", f"An alias with the name {arn} already exists")
-    _check_limit(call, key_id)
+    _check_limit(call, key.key_id)
     now_ms = call.service.now_ms
     entry = key_store.record_key(region.name, alias)
-    return AliasChanged(
-        entry=entry, alias=alias, key_id=key_id, changed_at_ms=now_ms, created_at_ms=now_ms, region=region.name
+    event = AliasChanged(
+        entry=entry, alias=alias, key_id=key.key_id, changed_at_ms=now_ms, created_at_ms=now_ms, region=region.name
     )
+    return Outcome({}, key_store.format_key_arn(key), (event,))
 
 
 def _check_limit(call: Call, key_id: str) -> None:

@@ -71,16 +71,13 @@ def decrypt_blob(
         if not key_ref:
             raise validation_error(f"{id_name} is required with IGNORE_CIPHERTEXT")
         key = authorization.get_usable_key(call, key_types.ENCRYPT, key_ref=key_ref, action=action)
-        return (
-            key,
-            bytes(1),
-            authorization.check_algorithm(key, requested_algorithm),
-        )  # a dry run has no plaintext in its response
+        # A dry run has no plaintext in its response.
+        return key, bytes(1), authorization.check_algorithm(key, requested_algorithm)
     if requested_algorithm != key_types.SYMMETRIC:
         if not key_ref:
             raise validation_error(f"{id_name} must not be null")
         key = authorization.get_usable_key(call, key_types.ENCRYPT, key_ref=key_ref, action=action)
-        algorithm = authorization.check_algorithm(key, call.get(algorithm_name) or key_types.SYMMETRIC)
+        algorithm = authorization.check_algorithm(key, requested_algorithm)
         _get_context(call, key)  # rejects a context, to which the ciphertext cannot be bound
         private = call.service.loader.load(key_material.unwrap_material(call, key))
         return key, asymmetric.decrypt(private, algorithm, ciphertext), algorithm
@@ -215,12 +212,6 @@ def _get_context(call: Call, key: KeyChanged) -> Mapping[str, str]:
     context: Mapping[str, str] = call.get("EncryptionContext") or {}
     if context and key.spec != key_types.SYMMETRIC:
         raise validation_error("EncryptionContext is not supported for asymmetric keys")
-    check_context(context)
-    return context
-
-
-def check_context(context: Mapping[str, str]) -> None:
-    """Raises AwsError if an encryption context is invalid, or has names that differ only in case."""
     try:
         encryption_context.encode(context)
     except encryption_context.InvalidContextError as error:
@@ -230,6 +221,7 @@ def check_context(context: Mapping[str, str]) -> None:
     if len({name.casefold() for name in context}) < len(context):
         # AWS KMS API reference, GrantConstraints: "do not use multiple encryption context pairs that differ only by case".
         raise validation_error("encryptionContext: some names differ only in case; policies cannot distinguish them")
+    return context
 
 
 def _encrypt(call: Call, key: KeyChanged, algorithm: str, plaintext: bytes, context: Mapping[str, str]) -> bytes:
@@ -250,8 +242,7 @@ def generate_pair(call: Call) -> Outcome:
     spec = call.get("KeyPairSpec", "")
     if spec not in key_types.SPECS:
         raise AwsError("UnsupportedOperationException", f"Key pair spec {spec} is not supported here.")
-    context = call.get("EncryptionContext") or {}
-    check_context(context)
+    context = _get_context(call, key)
     material = key_material.unwrap_material(call, key)
     authorization.check_dry_run(call)
     private = call.service.generate(spec)

@@ -167,6 +167,14 @@ def from_resource_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
     return {f"{RESOURCE_TAG}{name}": (value,) for name, value in tags.items()}
 
 
+def from_request_tags(tags: Mapping[str, str], removed: Iterable[str] = ()) -> dict[str, tuple[str, ...]]:
+    """Returns the condition keys for the tags that a request sets, and for the names of those that it removes."""
+    context: dict[str, tuple[str, ...]] = {f"{REQUEST_TAG}{name}": (value,) for name, value in tags.items()}
+    if names := (*tags, *removed):
+        context["aws:TagKeys"] = names
+    return context
+
+
 def from_identity_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
     """Like `from_resource_tags`, for a resource that is a user or a role."""
     return {f"{family}{name}": (value,) for family in RESOURCE_TAG_FAMILIES for name, value in tags.items()}
