@@ -20,7 +20,7 @@ from sixfold.auth import sigv4
 
 WAIT_S = 600.0
 """A build or a merge that takes longer is an error of the measurement."""
-_TARGETS = {"codecommit": "CodeCommit_20150413", "codepipeline": "CodePipeline_20150709"}
+_TARGETS = {"codecommit": "CodeCommit_20150413", "codepipeline": "CodePipeline_20150709", "kms": "TrentService"}
 _IDENTITY = {
     f"GIT_{role}_{part}": value
     for role in ("AUTHOR", "COMMITTER")

@@ -12,7 +12,7 @@ from bench import checkouts
 from bench.deploy.system import running
 from bench.git import sides
 from bench.runtime import scale
-from bench.scale import deployments, executions, refs
+from bench.scale import audit, deployments, executions, refs, roles
 from bench.scale.timing import Subject, measure_cpu_ms
 from bench.volume.bars import Bar, print_beside_bars
 
@@ -21,6 +21,8 @@ SUBJECTS = {
     "executions": Subject(executions.prepare, 1000),
     "deployments": Subject(deployments.prepare, 1000),
     "refs": Subject(refs.prepare, 1000),
+    "roles": Subject(roles.prepare, 100),
+    "audit": Subject(audit.prepare, 100_000),
 }
 
 
