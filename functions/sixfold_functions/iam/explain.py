@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from sixfold_functions.iam import actions, authorization, policy_check
 from sixfold_functions.iam.authentication import create_user_session
-from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
+from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, Group, InvalidEntryError, Role, User
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.shared.policy import condition_keys, document
 from sixfold_functions.shared.policy import explain as policy_explain
@@ -95,7 +95,12 @@ def resolve_call(directory: Directory, action: str, resource: str, region: str) 
 
     # These calls name an entity without its path, and are checked with it.
     kind, _, name = resource.removeprefix(f"arn:aws:iam::{ACCOUNT}:").partition("/")
-    entities = {"user": directory.users, "group": directory.groups, "role": directory.roles}.get(kind, {})
+    by_kind: dict[str, Mapping[str, User | Group | Role]] = {
+        "user": directory.users,
+        "group": directory.groups,
+        "role": directory.roles,
+    }
+    entities = by_kind.get(kind, {})
     if action.startswith("iam:") and name in entities:
         return action, f"arn:aws:iam::{ACCOUNT}:{kind}{entities[name].event.path}{name}"
     return action, resource

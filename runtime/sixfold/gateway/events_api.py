@@ -282,7 +282,7 @@ def _parse_member(name: str, value: Any) -> Any:
     """Parses each member of a CloudEvent but `data`. Raises EventDataError for one that is too large."""
     if name == "data" or not isinstance(value, msgspec.Raw):
         return value
-    is_base64 = name == "data_base64" and memoryview(value)[:1] == b'"'
+    is_base64 = name == "data_base64" and bytes(memoryview(value)[:1]) == b'"'
     if len(value) > _ATTRIBUTE_BYTES_MAX and not is_base64:
         raise EventDataError(f"expected at most {_ATTRIBUTE_CHARS_MAX} characters", field=name)
     return _parse_json(value)
