@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types import iam
-from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.mysql import DatabaseAccountsSaved, DatabaseDefined
 from sixfold_events.types.pipeline import PipelineCatalogChanged
 from sixfold_functions.backup.archive import BusPage, Change, Chunk, Removal
 from sixfold_functions.shared import secret_changes
@@ -31,6 +32,7 @@ _KEYS = {
     iam.TokenUsed.__event__.topic: re.compile(rb".*"),
     PipelineCatalogChanged.__event__.topic: re.compile(rb"webhook/.*"),
     DatabaseDefined.__event__.topic: re.compile(rb".*"),
+    DatabaseAccountsSaved.__event__.topic: re.compile(rb".*"),
 }
 """The topics that decide about access, with the keys that do."""
 _SECRET_PATH = re.compile(rb"(credentials|identity|deploy/github-tokens|git/\.ssh)/.*|deploy/signing\.(key|pub)")
@@ -153,6 +155,8 @@ def _update(event: Event, newest: Event | None) -> Event:
     if isinstance(event, DatabaseDefined):
         is_same = isinstance(newest, DatabaseDefined) and newest.data_key == event.data_key
         return replace(event, secret_versions=getattr(newest if is_same else event, "secret_versions", {}))
+    if isinstance(newest, DatabaseAccountsSaved) and newest != event:
+        return replace(newest, restore_id=uuid.uuid4().hex)  # so that the database's next primary applies them
     if newest is not None:
         return newest
     if isinstance(event, PipelineCatalogChanged):
@@ -178,6 +182,8 @@ def _drop_later_references(event: Event, users: set[str], roles: set[str], cut_m
 def _describe(event: Event) -> Withdrawal | None:
     if isinstance(event, DatabaseDefined):
         return Withdrawal(f"secrets of database {event.name}", "newest")
+    if isinstance(event, DatabaseAccountsSaved):
+        return Withdrawal(f"users of database {event.volume.partition('-')[2]}", "newest")
     if not (name := getattr(event, "entry", "")):
         return None
     if not _exists(event):

@@ -325,9 +325,21 @@ def test_a_clean_stop_backs_up_the_last_commit(mariadb: debian.Programs, tmp_pat
     assert end.gtid.sequence >= binlog.parse_gtid(last).sequence
 
 
+def wait_for_backup(sixfold: Sixfold) -> None:
+    at_ms = clock.now_ms(clock.SystemClock())
+
+    def has_all() -> bool:
+        stdout = sixfold.run("backup", "status", "--json").stdout
+        return bool(stdout and json.loads(stdout)["latest_ms"] > at_ms)
+
+    eventually_sync(has_all, "the system's backup has all that happened until now")
+
+
 @pytest.mark.long
 @pytest.mark.integrity
-def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debian.Programs, tmp_path: Path) -> None:
+def test_a_database_comes_back_with_its_system_and_with_its_newest_users(
+    mariadb: debian.Programs, tmp_path: Path
+) -> None:
     store = str(tmp_path / "store")
     passphrase = tmp_path / "passphrase"
     private_files.write_new(passphrase, b"correct horse battery staple")
@@ -338,21 +350,28 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
         take_snapshot(shop)
         lost.run_ok("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", str(passphrase))
         lost.run_ok("backup", "start", store)
+        leaver = set_password(lost, "users", "create", "leaver", "--role", "read")
+        old_password = Path(shop.access["password_file"]).read_text()
         expected = insert_order(shop)
-        at_ms = clock.now_ms(clock.SystemClock())
-
-        def has_all() -> bool:
-            stdout = lost.run("backup", "status", "--json").stdout
-            return bool(stdout and json.loads(stdout)["latest_ms"] > at_ms)
-
-        eventually_sync(has_all, "the backup has the last commit")
+        wait_for_backup(lost)
+        at = moment()
+        wait_for_backup(lost)
+        insert_order(shop)
+        lost.run_ok("mysql", "users", "delete", "leaver")
+        password = set_password(lost, "rotate", "shop")
+        take_snapshot(shop)
+        wait_for_backup(lost)
     shutil.rmtree(lost.data_dir)
-    lost.run_ok("backup", "restore", store, "--passphrase-file", str(passphrase))
+    report = lost.run_ok("backup", "restore", store, "--to", at, "--passphrase-file", str(passphrase))
     try:
         start_detached(lost, *databases.UP_OPTIONS, "--only", "mysql,backup")
         shop = Database(lost, lost.json("mysql", "create", "shop"))
         assert shop.run(ROWS) == expected
         assert len(insert_order(shop)) == len(expected) + 1
+        assert Path(shop.access["password_file"]).read_text() == password
+        check_denied(shop, "admin", old_password)
+        check_denied(shop, "leaver", leaver)
+        assert "users of database shop" in report
     finally:
         lost.spawn("down")
         unseal_secrets.drop(lost.data_dir)
