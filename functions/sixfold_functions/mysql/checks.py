@@ -223,3 +223,9 @@ def find_row_problems(name: str, tables: Sequence[TableProgress]) -> Iterator[Pr
                 f"the row events of {name} to {table.topic} are stopped: {table.error}",
                 f"correct the cause; see: sixfold mysql rows list --database {name}",
             )
+        elif table.incomplete_since:
+            yield Problem(
+                f"the topic {table.topic} lacks changes of its table since {table.incomplete_since}",
+                f"see why with `sixfold tail {topics.REJECTED_ROWS.name}`; `sixfold mysql rows add --snapshot` ends this",
+                is_warning=True,
+            )

@@ -628,6 +628,27 @@ def test_each_transaction_that_can_cascade_is_reported(shop: Database) -> None:
     assert [rejection.gtid for rejection in read_rejections(shop, "staff")] == [first, second]
 
 
+def test_ddl_that_hides_later_cascades_is_reported(shop: Database) -> None:
+    shop.run(
+        "CREATE TABLE lands (id INT PRIMARY KEY)",
+        "CREATE TABLE farms (id INT PRIMARY KEY, land INT)",
+        "INSERT INTO farms VALUES (1, NULL)",
+    )
+    subscribe(shop, "cows", "(id INT PRIMARY KEY, farm INT REFERENCES farms (id) ON DELETE CASCADE ON UPDATE CASCADE)")
+    shop.run("ALTER TABLE farms ADD size INT NOT NULL DEFAULT 1", "ALTER TABLE farms RENAME COLUMN id TO number")
+    gtids = [
+        shop.run(statement, "SELECT @@last_gtid")[0][0]
+        for statement in (
+            "UPDATE farms SET number=2",
+            "ALTER TABLE farms ADD FOREIGN KEY (land) REFERENCES lands (id) ON DELETE CASCADE",
+            "RENAME TABLE farms TO ranches",
+        )
+    ]
+    assert events(shop, "cows") == []
+    assert [rejection.gtid for rejection in read_rejections(shop, "cows")] == gtids
+    assert "shop.cows lacks changes" in shop.sixfold.run("doctor", "--json").stdout
+
+
 def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY)", "CREATE VIEW a_view AS SELECT 1")
     child = "(parent INT, CONSTRAINT owner FOREIGN KEY (parent) REFERENCES parents (id) ON DELETE SET NULL)"

@@ -20,9 +20,10 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import client, election, instances, keys, settings, topics
+from sixfold_functions.mysql import access, client, election, instances, keys, settings, topics
 from sixfold_functions.mysql.cli import backups, creation, processes, verify
 from sixfold_functions.mysql.errors import DatabaseError
+from sixfold_functions.mysql.rows import catalog
 from sixfold_functions.shared import zone_client
 
 
@@ -107,9 +108,17 @@ async def _exchange(
         settings={**source.settings, settings.EVENT_SCHEDULER: "OFF"},  # an event could delete what is to be kept
     )
     now_ms = clock.now_ms(process.clock)
-    rows = [
-        msgspec.structs.replace(table, added_ms=now_ms, snapshot_ms=now_ms, after_gtid=None) for table in source.rows
-    ]
+    async with access.open_session(process, restored_name) as session:
+        rows = [
+            msgspec.structs.replace(
+                table,
+                added_ms=now_ms,
+                snapshot_ms=now_ms,
+                after_gtid=None,
+                cascades=await catalog.find_cascades(session.primary, (table.schema, table.table)),
+            )
+            for table in source.rows
+        ]
     replaced = msgspec.structs.replace(source, volume=restored.volume, secrets_volume=secrets.volume, rows=rows)
     removed = msgspec.structs.replace(restored, volume=unused_volume, deleted=True)
 

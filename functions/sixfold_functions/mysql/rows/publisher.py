@@ -47,7 +47,7 @@ _NO_COLUMNS = Table((), ())
 _RESTRICT = "use RESTRICT, and change them with your own statements"
 _REASONS = {
     Effect.ALTERS: "DDL may have added, changed or removed rows without events; subscribe the table again with --snapshot",
-    Effect.CASCADES: f"a new foreign key changes rows without events; {_RESTRICT}",
+    Effect.CASCADES: f"a new foreign key, or one to a renamed table, changes rows without events; {_RESTRICT}",
     Effect.WRITES: "expected rows in the binlog, found a statement; set binlog_format=ROW",
     Effect.WRITES_INDIRECTLY: "expected rows in the binlog, found a statement that may change this table through a view, "
     "trigger or function; set binlog_format=ROW",
@@ -463,8 +463,11 @@ def _decode_changes(
         if event[4] == tables.TABLE_MAP:
             table_maps[event[tables.TABLE_ID]] = event
         elif event[4] in statements.EVENTS:
-            for name, effect in statements.Statement(event).find_effects(pending_subscribers):
+            statement = statements.Statement(event)
+            for name, effect in statement.find_effects(pending_subscribers):
                 yield name, (_NO_COLUMNS, envelope.TRUNCATE, None, None) if effect is Effect.TRUNCATES else effect
+            children = {child for name in statement.find_new_cascades(cascades) for child, _ in cascades[name]}
+            yield from ((child, Effect.CASCADES) for child in children if child in pending_subscribers)
         else:
             table_map = table_maps[event[tables.TABLE_ID]]
             name = tables.parse_table_name(table_map)
@@ -505,6 +508,9 @@ def _may_cascade(cascade: Cascade, table_map: bytes, event: bytes) -> bool:
         _, _, before, after = change
         if before is None:
             return False
-        if cascade.on_delete if after is None else any(before.get(key) != after.get(key) for key in cascade.on_update):
+        if after is None:
+            if cascade.on_delete:
+                return True
+        elif any(key not in before or before[key] != after[key] for key in cascade.on_update):  # it may be renamed
             return True
     return False

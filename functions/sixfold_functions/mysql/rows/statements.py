@@ -46,6 +46,7 @@ _WRITES_ONE_TABLE = re.compile(
 )
 # These patterns apply to one clause of ALTER TABLE.
 MOVES_ROWS = re.compile(r"(RENAME(?! COLUMN | INDEX | KEY )|EXCHANGE|CONVERT (PARTITION|TABLE)) ")
+_RENAMES_TABLE = re.compile(r"\bRENAME (?!COLUMN |INDEX |KEY )")
 _CASCADES = re.compile(r"\bON (DELETE|UPDATE) (CASCADE|SET) ")
 _KEEPS_VALUES = re.compile(
     r"((ALGORITHM|LOCK|COMMENT|AUTO_INCREMENT|ROW_FORMAT) \S+ |ENGINE INNODB |FORCE |(DIS|EN)ABLE KEYS )*"
@@ -113,6 +114,12 @@ class Statement:
                 yield name, effect
             elif similar := by_lower_case.get((name[0].lower(), name[1].lower())):  # see lower_case_table_names
                 yield similar, Effect.ALTERS if effect is Effect.TRUNCATES else effect
+
+    def find_new_cascades(self, parents: Collection[Name]) -> Iterator[Name]:
+        """Yields the `parents` that get a cascading foreign key or another name. Unknown tables then reach their children."""
+        if effects := list(self.find_effects(parents)):
+            renames = _RENAMES_TABLE.search(to_words(self.tokenize()))
+            yield from (name for name, effect in effects if effect is Effect.CASCADES or renames)
 
     def _find_all_effects(self, names: Collection[Name]) -> Iterator[tuple[Name, Effect]]:
         tokens = self.tokenize()
