@@ -42,11 +42,6 @@ async def list_clients(admin: protocol.Connection, condition: str = "TRUE") -> l
     return [Session(int(row["id"]), row["user"], row["host"]) for row in rows]
 
 
-async def list_deleted_clients(admin: protocol.Connection) -> list[Session]:
-    """Returns the idle sessions of deleted users, which keep their privileges. KILL must not end a commit's wait."""
-    return await list_clients(admin, "command='Sleep' AND BINARY user NOT IN (SELECT user FROM mysql.global_priv)")
-
-
 class RowLockMonitor:
     """Finds the transactions for whose row locks replication waits.
 

@@ -22,7 +22,7 @@ from sixfold import platform
 from sixfold.concurrency.tasks import cancel_and_wait, race, shield
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
-from sixfold_functions.mysql import connection_ids, election, engine, proxy_protocol, topics
+from sixfold_functions.mysql import cancelled_commits, connection_ids, election, engine, proxy_protocol, topics
 from sixfold_functions.mysql.replication import protocol
 
 EndpointKind = Literal["primary", "replicas", "binlog"]
@@ -105,6 +105,11 @@ class Routes:
         targets = self.targets(kind)
         return bool(targets) and server not in targets
 
+    def get_binlog_address(self, server: str) -> Address:
+        """Returns the address of the binlog server of `server`, which must not be deposed."""
+        report, _ = self._reports[server]
+        return report.host, report.binlog_port
+
     def get_proxy_networks(self, server: str) -> list[str]:
         """Returns the networks from which `server` accepts PROXY headers."""
         return self._reports[server][0].proxy_networks if server in self._reports else []
@@ -146,6 +151,8 @@ class _ProxySocket(asyncio.Protocol):
         self.closed = asyncio.get_running_loop().create_future()
         self.login_filter: proxy_protocol.LoginFilter | None = None
         self._on_connected = on_connected
+        self._read_time_s = asyncio.get_running_loop().time
+        self.received_s = self._read_time_s()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -165,6 +172,7 @@ class _ProxySocket(asyncio.Protocol):
         if self.other is None:
             self.transport.abort()  # in MySQL's protocol the server speaks first
             return
+        self.received_s = self._read_time_s()
         if self.login_filter is not None and not self.login_filter.is_finished:
             try:
                 data = self.login_filter.add(data)
@@ -190,16 +198,27 @@ class _ProxySocket(asyncio.Protocol):
 
 
 class _ServerSocket(_ProxySocket):
-    """The socket to a server. It keeps the server's greeting until a client is joined."""
+    """The socket to a server. It keeps the server's greeting until a client is joined, and can hold a slow response."""
 
     def __init__(self) -> None:
         super().__init__()
         self.greeting = b""
         self.greeted = asyncio.get_running_loop().create_future()
+        self.should_hold: Callable[[_ServerSocket], bool] = lambda _: False
+        """Is called for a slow response. If it returns True, `release` must follow."""
+        self._client: _ProxySocket | None = None
+        self._held = b""
 
     def data_received(self, data: bytes) -> None:
-        if self.other is not None:
-            super().data_received(data)
+        if self._client is not None:
+            now_s = self._read_time_s()
+            silence_s = now_s - max(self.received_s, self._client.received_s)
+            if self._held or (silence_s >= cancelled_commits.SLOW_S and self.should_hold(self)):
+                self._held += data
+                self.received_s = now_s
+                self.transport.pause_reading()
+            else:
+                super().data_received(data)
             return
         self.greeting += data
         is_complete = len(self.greeting) >= 4 + int.from_bytes(self.greeting[:3], "little")
@@ -208,9 +227,21 @@ class _ServerSocket(_ProxySocket):
 
     def join(self, other: _ProxySocket) -> None:
         super().join(other)
+        self._client = other
         super().data_received(self.greeting)
         if self.closed.done():  # it has sent an error instead of a greeting
             other.transport.close()
+
+    def release(self, *, is_durable: bool) -> None:
+        """Passes the held response on, or closes the connection, so that the client knows no outcome."""
+        held, self._held = self._held, b""
+        if not is_durable:
+            self.transport.abort()
+        elif not self.transport.is_closing():
+            received_s = self.received_s
+            self.transport.resume_reading()
+            super().data_received(held)
+            self.received_s = received_s  # the next response may have come during the confirmation
 
 
 class Endpoint:
@@ -227,6 +258,9 @@ class Endpoint:
         """Connected clients by their address and their server."""
         self._counts: collections.Counter[str] = collections.Counter()
         self._ids = connection_ids.Reservations()
+        self._held: dict[str, list[_ServerSocket]] = {}
+        """For each server that is being asked about its cancelled commits, the sockets that wait for the next question."""
+        self._confirmations: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Serves until cancelled. Raises EngineError if a port is in use."""
@@ -238,7 +272,7 @@ class Endpoint:
         finally:
             for listener in self._listeners.values():
                 listener.close()
-            await cancel_and_wait(*self._tasks)
+            await cancel_and_wait(*self._tasks, *self._confirmations)
 
     async def _listen(self, kind: EndpointKind) -> None:
         accept = functools.partial(_ProxySocket, functools.partial(self._accept, kind))
@@ -346,8 +380,41 @@ class Endpoint:
         if kind != "binlog" and is_open and proxy_protocol.is_trusted(source[0], networks):
             upstream.transport.write(proxy_protocol.build_header(peer, own_address))
             client.login_filter = proxy_protocol.LoginFilter()
+        if kind != "binlog":
+            upstream.should_hold = functools.partial(self._hold, server)
         upstream.join(client)
         self._clients[kind, server].add(client)
+
+    def _hold(self, server: str, upstream: _ServerSocket) -> bool:
+        """Holds a slow response if `server` is the primary. See `cancelled_commits`."""
+        if self._routes.is_deposed(server):
+            return False
+        if server not in self._held:
+            self._held[server] = []
+            task = asyncio.create_task(self._confirm_held(server, self._routes.get_binlog_address(server)))
+            self._confirmations.add(task)
+            task.add_done_callback(self._confirmations.discard)
+        self._held[server].append(upstream)
+        return True
+
+    async def _confirm_held(self, server: str, address: Address) -> None:
+        while sockets := self._held[server]:
+            self._held[server] = []
+            is_durable = await _confirm_durability(address)
+            for upstream in sockets:
+                upstream.release(is_durable=is_durable)
+        del self._held[server]
+
+
+async def _confirm_durability(address: Address) -> bool:
+    """Returns True as soon as the binlog server at `address` confirms that all cancelled commits are durable."""
+    with contextlib.suppress(OSError):
+        async with asyncio.timeout(WAIT_S):
+            upstream = await _connect(address)
+            with contextlib.closing(upstream.transport):
+                await asyncio.wait((upstream.greeted, upstream.closed), return_when=asyncio.FIRST_COMPLETED)
+                return connection_ids.parse_greeting(upstream.greeting) == cancelled_commits.CONFIRMED
+    return False
 
 
 async def _connect(address: Address) -> _ServerSocket:

@@ -38,6 +38,7 @@ from sixfold_functions.mysql import (
 )
 from sixfold_functions.mysql.accounts import OPERATOR
 from sixfold_functions.mysql.bulk_inserts import BulkInsertGuard
+from sixfold_functions.mysql.cancelled_commits import CancellationReader
 from sixfold_functions.mysql.comparison.catalog import ER_LOCK_WAIT_TIMEOUT
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.primary import Comparer, Triggers, read_checkpoint
@@ -202,6 +203,7 @@ class Engine:
         self._verdicts = VerdictReader()
         self._comparer: Comparer | None = None
         self._bulk_insert_guard: BulkInsertGuard | None = None
+        self._cancellations: CancellationReader | None = None
         self._temporary = directory / "tmp"
         self._row_locks = diagnostics.RowLockMonitor(clock)
         self._disk_probe = disk.DiskProbe(directory)
@@ -667,8 +669,13 @@ class Engine:
         await self.admin.execute(f"SET GLOBAL gtid_domain_id={domain}, SESSION gtid_domain_id={domain}")
         await self.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
         await self.disconnect(await diagnostics.list_clients(self.admin))  # they came to read, and could soon write
-        with contextlib.closing(await self.connect()) as stream, contextlib.closing(await self.connect()) as connection:
-            self._bulk_insert_guard = BulkInsertGuard(connection)
+        with (
+            contextlib.closing(await self.connect()) as stream,
+            contextlib.closing(await self.connect()) as for_guard,
+            contextlib.closing(await self.connect()) as for_cancellations,
+        ):
+            self._cancellations = CancellationReader(for_cancellations)
+            self._bulk_insert_guard = BulkInsertGuard(for_guard)
             await self._bulk_insert_guard.start()
             yield stream
 
@@ -678,6 +685,11 @@ class Engine:
         undecided = await self._bulk_insert_guard.check(events)
         if undecided and self._comparer is not None:
             await self._comparer.add_undecided(undecided)
+
+    async def read_cancelled_sequence(self) -> int:
+        """Returns a sequence number that no commit exceeds whose wait for the recorder was cancelled."""
+        assert self._cancellations is not None, "call open_binlog_stream first"
+        return await self._cancellations.read_sequence()
 
     def has_undecided_commits(self) -> bool:
         """Whether this server stopped being the primary before it compared a bulk insert that may have lost rows."""

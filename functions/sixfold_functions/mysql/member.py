@@ -72,6 +72,7 @@ class BinlogFeed:
         self._passwords = {_LOCAL_USER: self._password, REPLICA: keys.derive_password(REPLICA)}
         self._tls = keys.build_server_context(self.names)
         self._server = BinlogServer(log, self._tls, self._passwords, self._on_delivery)
+        self.barrier = self._server.barrier
 
     def reload_secrets(self) -> None:
         """Uses the current certificate authority and password of `replica` for new connections."""

@@ -13,11 +13,12 @@ import msgspec
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
 from sixfold_events.types.mysql import ServerActivity
-from sixfold_functions.mysql import diagnostics, election, saved_accounts, scheduler, settings, topics
+from sixfold_functions.mysql import cancelled_commits, election, saved_accounts, scheduler, settings, topics
 from sixfold_functions.mysql.engine import LOG_BYTES_MAX, Engine
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication.protocol import Connection
+from sixfold_functions.mysql.withdrawals import SessionCloser
 
 SAMPLE_S = 1.0
 VALUE_CHARS_MAX = 200
@@ -29,7 +30,6 @@ _COUNTERS = {
     "Slow_queries": "slow_queries",
     "Innodb_deadlocks": "deadlocks",
 }
-_INTERRUPTED_COMMITS = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'"
 
 
 class Monitor:
@@ -40,6 +40,7 @@ class Monitor:
         self._engine = engine
         self._applied = member.database.settings_revision, member.database.settings
         self._interrupted_commits = 0
+        self._session_closer = SessionCloser(0)
         self._saved_checksums: list[dict[str, str]] = []
 
     async def run(self) -> None:
@@ -49,6 +50,7 @@ class Monitor:
             self._repeat(self._sample, SAMPLE_S),
             self._repeat(self._update_scheduler, scheduler.POLL_S),  # on its own, because its commits may wait
             self._repeat(self._save_accounts, scheduler.POLL_S),
+            self._repeat(self._close_sessions, SAMPLE_S),
         )
 
     async def _follow_settings(self) -> None:
@@ -93,8 +95,14 @@ class Monitor:
             previous = await saved_accounts.load(member.process, member.keys)
             rows = await saved_accounts.read(connection)
             saved = saved_accounts.SavedAccounts(previous.restore_id if previous else "", rows)
-            await saved_accounts.store(member.process, member.keys, saved)
+            if saved != previous:
+                await saved_accounts.store(member.process, member.keys, saved)
             self._saved_checksums = checksums
+
+    async def _close_sessions(self, connection: Connection) -> None:
+        if self._session_closer.pid != self._engine.pid:  # each start of MariaDB uses the same ids again
+            self._session_closer = SessionCloser(self._engine.pid)
+        await self._session_closer.update(connection)
 
     async def _sample(self, connection: Connection) -> None:
         member = self._member
@@ -120,20 +128,19 @@ class Monitor:
             **{_COUNTERS[row["Variable_name"]]: int(row["Value"]) for row in rows},
         )
         member.update(activity=activity)
-        await self._report_interrupted_commits(connection)
-        await diagnostics.disconnect(connection, await diagnostics.list_deleted_clients(connection))
+        if member.database.server_port:
+            await self._report_interrupted_commits(connection)
         if engine.slow_log.exists() and engine.slow_log.stat().st_size > LOG_BYTES_MAX:
             engine.slow_log.replace(engine.slow_log.with_suffix(".log.1"))
             await connection.execute("FLUSH LOCAL SLOW LOGS")
 
     async def _report_interrupted_commits(self, connection: Connection) -> None:
-        """Logs the commits that have stopped waiting for the volume. MariaDB has no setting that prevents this."""
-        _, value = await connection.values(_INTERRUPTED_COMMITS)
-        total = int(value)
+        """Logs cancelled commits. Only the endpoint keeps their OK from a client until they are durable."""
+        total = await cancelled_commits.read_count(connection)
         if total > self._interrupted_commits:
             self._member.logger.error(
-                "KILL ended the wait of a commit for the volume, so its client may have got OK before it was durable; "
-                "if a failover follows, check the last writes; let clients close the connection instead",
+                "KILL ended the wait of a commit for the volume, so a client at the server's own port may have got OK "
+                "before it was durable; if a failover follows, check the last writes; or use the endpoint",
                 action="mysql.server.commit_interrupted",
                 count=total - self._interrupted_commits,
             )

@@ -324,7 +324,10 @@ class Server:
         self._may_be_last_primary = True
         async with engine.open_binlog_stream(recorder.gtid) as stream:
             recording = recorder.run(stream, engine.data, self._inspect_commits)
-            await race(recording, self._accept_writes(recorder, is_verified=is_verified))
+            barrier = self._member.feed.barrier.run(
+                engine.read_cancelled_sequence, lambda: recorder.gtid.sequence, self._process.clock
+            )
+            await race(recording, barrier, self._accept_writes(recorder, is_verified=is_verified))
 
     async def _inspect_commits(self, events: list[bytes]) -> None:
         """Gets the binlog's events before they are stored. Raises DatabaseError to reject them."""

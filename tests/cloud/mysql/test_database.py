@@ -432,15 +432,26 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
     assert shop.run(f"SELECT id FROM {table}") == [(1,)]
 
 
-def test_a_commit_whose_wait_for_the_quorum_is_killed_is_logged(shop: Database) -> None:
-    log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{shop.primary()['server']}.log"
-    action = "mysql.server.commit_interrupted"
-    with without_quorum(shop, f"INSERT INTO {new_table(shop)} (id) VALUES (1)") as commit:
-        assert action not in log.read_text()
+@pytest.mark.integrity
+@pytest.mark.parametrize("loses_primary", [False, True])
+def test_a_cancelled_commit_gets_ok_only_when_it_is_durable(shop: Database, loses_primary: bool) -> None:
+    primary = shop.primary()
+    log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{primary['server']}.log"
+    table = new_table(shop)
+    with without_quorum(shop, f"INSERT INTO {table} (id) VALUES (1)") as commit:
+        assert shop.run("SELECT SLEEP(0.2)") == [(0,)]  # slow reads continue, and the commit is slow by now
+        reports = log.read_text().count("mysql.server.commit_interrupted")
         ((connection_id,),) = shop.run(WAITING.replace("SELECT 1", "SELECT id"))
         shop.run(f"KILL QUERY {connection_id}")
-        commit.result()
-        eventually_sync(lambda: action in log.read_text(), "the log reports it")
+        eventually_sync(lambda: log.read_text().count("mysql.server.commit_interrupted") > reports, "it is logged")
+        assert not commit.done()
+        if loses_primary:
+            os.kill(primary["pid"], signal.SIGKILL)
+            assert isinstance(commit.exception(), pymysql.OperationalError)
+            return
+    # The endpoint closes the connection if the nodes need too long to start.
+    assert commit.exception() is None or isinstance(commit.exception(), pymysql.OperationalError)
+    assert shop.run("SELECT SLEEP(0.2)", f"SELECT id FROM {table}") == [(1,)]
 
 
 @pytest.mark.parametrize(

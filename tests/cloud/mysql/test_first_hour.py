@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import configparser
+import contextlib
 import datetime
 import getpass
 import gzip
@@ -169,6 +170,43 @@ def test_a_role_allows_what_it_says_and_no_more(shop: Database) -> None:
     assert "would stop working" in sixfold.run_failing("mysql", "users", "delete", "ann", code=2)
     sixfold.run_ok("mysql", "users", "delete", "ann", "--force")
     assert [user["name"] for user in sixfold.json("mysql", "users", "list")] == ["admin"]
+
+
+def test_an_open_connection_keeps_no_withdrawn_privilege(shop: Database) -> None:
+    sixfold = shop.sixfold
+    withdrawals = {
+        "revoked": ("shop", "revoke revoked"),
+        "demoted": ("shop", "grant demoted --role read"),
+        "confined": ("*", "grant confined --role read --schema shop"),
+        "watcher": ("shop", "revoke watcher --monitor"),
+        "promoted": ("shop", "grant promoted --role owner"),
+    }
+
+    def is_closed(connection: pymysql.Connection[Any]) -> bool:
+        with contextlib.suppress(pymysql.MySQLError):
+            return not databases.query(connection, "SELECT 1")
+        return True
+
+    passwords = {}
+    for user, (schema, _) in withdrawals.items():
+        login = sixfold.json("mysql", "users", "create", user, "--role", "write", "--schema", schema)
+        passwords[user] = Path(login["password_file"]).read_text()
+    sixfold.run_ok("mysql", "users", "grant", "watcher", "--role", "monitor")
+    ports = [server["port"] for server in shop.wait_until_synced().values()]
+    with contextlib.ExitStack() as stack:
+        connections = {
+            (user, port): stack.enter_context(pymysql.connect(port=port, user=user, password=password, database="shop"))
+            for user, password in passwords.items()
+            for port in ports
+        }
+        for _, command in reversed(withdrawals.values()):
+            sixfold.run_ok("mysql", "users", *command.split())
+        eventually_sync(
+            lambda: all(is_closed(connection) != (user == "promoted") for (user, _), connection in connections.items()),
+            "only the connections of users who lost a privilege are closed",
+        )
+    for user in withdrawals:
+        sixfold.run_ok("mysql", "users", "delete", user)
 
 
 def test_a_rotation_is_the_way_back_after_set_password(shop: Database) -> None:

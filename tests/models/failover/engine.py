@@ -18,6 +18,7 @@ from tests.models.failover import files as model
 from tests.models.failover.files import Files, Transaction
 from tests.models.failover.scheduler import Signal, Switch
 
+from sixfold_functions.mysql.cancelled_commits import Barrier
 from sixfold_functions.mysql.comparison.verdict import Verification
 from sixfold_functions.mysql.election import VERIFIED
 from sixfold_functions.mysql.errors import ApplyError, EngineError, PositionError, ProtocolError
@@ -38,6 +39,7 @@ class BinlogServer:
     def __init__(self, log: TransactionLog, tls: object, passwords: object, on_delivery: Any) -> None:
         self.log = log
         self.on_delivery = on_delivery
+        self.barrier = Barrier()
 
     async def run(self, listener: object) -> None:
         await asyncio.Event().wait()
@@ -312,6 +314,9 @@ class FakeEngine:
 
     async def check_commits(self, events: list[bytes]) -> None:
         pass
+
+    async def read_cancelled_sequence(self) -> int:
+        return 0
 
     async def bootstrap(self, schema: str, saved: object) -> None:
         if not self.has_system_schema:

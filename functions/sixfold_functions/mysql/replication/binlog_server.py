@@ -19,6 +19,7 @@ import structlog
 
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
+from sixfold_functions.mysql.cancelled_commits import Barrier
 from sixfold_functions.mysql.errors import ER_ACCESS_DENIED, DatabaseError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
@@ -85,6 +86,7 @@ class BinlogServer:
     def __init__(
         self, log: TransactionLog, tls: ssl.SSLContext, passwords: Mapping[str, str], on_delivery: DeliveryCallback
     ) -> None:
+        self.barrier = Barrier()
         self._log = log
         self._tls = tls
         self._passwords = passwords
@@ -146,7 +148,10 @@ class BinlogServer:
         """
         loop = asyncio.get_running_loop()
         flags = protocol.CAPABILITIES | protocol.CLIENT_SSL
-        middle = struct.pack("<I8sxHBHHB10x", 1, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21)
+        connection_id = await self.barrier.wait()
+        middle = struct.pack(
+            "<I8sxHBHHB10x", connection_id, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21
+        )
         greeting = b"\x0a" + binlog.VERSION + b"\0" + middle + seed[8:] + b"\0" + protocol.NATIVE_PASSWORD + b"\0"
         await loop.sock_sendall(peer, protocol.build_packet(greeting, 0))
         request = b""
