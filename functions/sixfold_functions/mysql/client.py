@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 
 import msgspec
 
@@ -31,6 +32,7 @@ SILENT_MS = 5000
 COMMIT_WAIT_MS_MAX = 5000
 """A longer wait for the volume is reported."""
 POLL_S = 0.05
+APPLY_TIMEOUT_S = 60.0
 SWITCHOVER_TIMEOUT_S = 300.0
 REQUEST_RENEWAL_S = 1.0
 """Time between two requests for a switch-over. A request expires, and a server that starts later has not seen it."""
@@ -194,6 +196,26 @@ async def wait_for_primary(
                     f"but {describe(servers)}. See: sixfold mysql status {database.name}"
                 )
             wait.update(describe(servers))
+            await process.clock.sleep(POLL_S)
+
+
+async def wait_until_applied(
+    process: Process, database: DatabaseDefined, change: str, has_applied: Callable[[DatabaseServerReported], bool]
+) -> list[DatabaseServerReported]:
+    """Waits until all running servers have applied a stored `change`. Returns their reports. Raises DatabaseError."""
+    deadline_s = process.clock.monotonic() + APPLY_TIMEOUT_S
+    with Wait(f"applying {change}"):
+        while True:
+            reports = await load_server_reports(process, database)
+            running = [report for report in reports if report.role in election.RUNNING_ROLES]
+            late = [report.server for report in running if not has_applied(report)]
+            if not late:
+                return running
+            if process.clock.monotonic() > deadline_s:
+                raise DatabaseError(
+                    f"stored {change}, but server {', '.join(late)} has not applied that within {APPLY_TIMEOUT_S:g} s; "
+                    f"restart it, or see: sixfold mysql status {database.name}"
+                )
             await process.clock.sleep(POLL_S)
 
 

@@ -31,6 +31,7 @@ from sixfold_functions.mysql import (
     diagnostics,
     disk,
     fulltext,
+    problem_tables,
     scheduler,
     sequences,
     settings,
@@ -296,18 +297,12 @@ class Engine:
         """Creates MariaDB's system tables in the empty directory `data`."""
         private_files.make_directory(self._temporary)
         # The script splits paths at spaces, so it gets the directories as descriptors.
-        with (
-            _open_directory(data) as data_descriptor,
-            _open_directory(self._temporary) as temporary_descriptor,
-            self._prepare_options(
-                platform.get_descriptor_path(data_descriptor), platform.get_descriptor_path(temporary_descriptor)
-            ) as (options, key_file),
-        ):
+        with _open_directory(data) as data_descriptor, _open_directory(self._temporary) as temporary_descriptor:
+            options = self._prepare_options(*map(platform.get_descriptor_path, (data_descriptor, temporary_descriptor)))
             script = (self.programs.path("mariadb-install-db"), *options, "--skip-test-db", "--skip-name-resolve")
-            await self._spawn(script, [key_file, data_descriptor, temporary_descriptor])
-        assert self._process is not None
+            process = await self._spawn(script, [self._key_file, data_descriptor, temporary_descriptor])
         try:
-            code = await self._process.wait()
+            code = await process.wait()
         finally:
             await self.kill()
         if code:
@@ -328,9 +323,8 @@ class Engine:
             address = f"--socket={platform.get_descriptor_path(directory) / SOCKET}"
             backup = [defaults, "--backup", address, "--log-copy-interval=100"]  # in ms; the redo log is small
             for arguments in (backup, [f"--defaults-file={data}/backup-my.cnf", "--prepare"]):
-                await self._spawn([program, *arguments, target], [source._key_file, options, directory])
-                assert self._process is not None
-                if await self._process.wait():
+                process = await self._spawn([program, *arguments, target], [source._key_file, options, directory])
+                if await process.wait():
                     raise self._failure_error("mariadb-backup failed")  # its output names tables
         versions.copy_version(source.data, data)
         return _pop_backup_gtid(data)
@@ -404,10 +398,8 @@ class Engine:
         self._pem = pem = self._open_files.enter_context(
             open_memory_file(self._keys.issue_server_pem([host, *names] if host else []))
         )
-        with (
-            self._prepare_options(self.data, self._temporary) as (common, key_file),
-            open_memory_file(init_sql.encode()) as init_file,
-        ):
+        common = self._prepare_options(self.data, self._temporary)
+        with open_memory_file(init_sql.encode()) as init_file:
             network = ["--skip-networking"]
             if host:
                 network = [f"--bind-address={host}", f"--port={self.port}"]
@@ -418,7 +410,7 @@ class Engine:
             server_options = (f"--server-id={server_id}", f"--init-file={platform.get_descriptor_path(init_file)}")
             files = (f"--socket={SOCKET}", "--pid-file=mariadb.pid", f"--slow-query-log-file={self.slow_log}")
             command = (self.programs.path("mariadbd"), *common, *OPTIONS, *network, *server_options, *files, *options)
-            await self._spawn(command, [key_file, init_file, pem])
+            await self._spawn(command, [self._key_file, init_file, pem])
         while self._admin is None:
             if not self.pid:
                 raise self._failure_error(f"MariaDB did not start ({self._first_error()})")
@@ -427,19 +419,18 @@ class Engine:
                 return
             await self._clock.sleep(POLL_S)
 
-    @contextlib.contextmanager
-    def _prepare_options(self, data: Path, temporary: Path) -> Iterator[tuple[list[str], int]]:
+    def _prepare_options(self, data: Path, temporary: Path) -> list[str]:
         content = f"1;{self._keys.derive('files').hex()}\n".encode()
-        self._key_file = key_file = self._open_files.enter_context(open_memory_file(content))
+        self._key_file = self._open_files.enter_context(open_memory_file(content))
         paths = {
             "basedir": _find_base_directory(self.programs),
             "plugin-dir": _find_plugin_directory(self.programs),
             "datadir": data,
             "tmpdir": temporary,
-            "file-key-management-filename": platform.get_descriptor_path(key_file),
+            "file-key-management-filename": platform.get_descriptor_path(self._key_file),
         }
         user = ["--user=" + pwd.getpwuid(0).pw_name] if os.geteuid() == 0 else []  # it rejects root otherwise
-        yield ["--no-defaults", *(f"--{name}={path}" for name, path in paths.items()), *user, *_COMMON], key_file
+        return ["--no-defaults", *(f"--{name}={path}" for name, path in paths.items()), *user, *_COMMON]
 
     def _open_log(self) -> IO[bytes]:
         path = self.directory / "mariadb.log"
@@ -449,7 +440,7 @@ class Engine:
         self._log_start = log.tell()
         return log
 
-    async def _spawn(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
+    async def _spawn(self, command: Sequence[str], descriptors: Sequence[int]) -> asyncio.subprocess.Process:
         with self._open_log() as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
@@ -461,24 +452,24 @@ class Engine:
                 start_new_session=True,
                 preexec_fn=platform.build_parent_death_hook(signal.SIGKILL),  # it must end with the recorder
             )
+        return self._process
+
+    def _read_output(self) -> str:
+        with (self.directory / "mariadb.log").open("rb") as log:
+            log.seek(self._log_start)
+            return log.read(LOG_BYTES_MAX).decode(errors="replace")
 
     def _first_error(self) -> str:
         """Returns the first error that the last started program has printed, or else its last line."""
-        with (self.directory / "mariadb.log").open("rb") as log:
-            log.seek(self._log_start)
-            lines = log.read(LOG_BYTES_MAX).decode(errors="replace").strip().splitlines() or ["no output"]
+        lines = self._read_output().strip().splitlines() or ["no output"]
         return next((line for line in lines if "ERROR" in line), lines[-1]).strip()[:300]
 
     def read_last_commit_offset(self) -> tuple[str, int]:
         """Returns the binlog file and the offset of the last commit that InnoDB found when the server started."""
-        with (self.directory / "mariadb.log").open("rb") as log:
-            log.seek(self._log_start)
-            match = re.search(
-                rb"InnoDB: Last binlog file '[^']*?(binlog\.\d+)', position (\d+)", log.read(LOG_BYTES_MAX)
-            )
+        match = re.search(r"InnoDB: Last binlog file '[^']*?(binlog\.\d+)', position (\d+)", self._read_output())
         if match is None:
             raise self._failure_error("InnoDB did not name its last commit")
-        return match[1].decode(), int(match[2])
+        return match[1], int(match[2])
 
     def _failure_error(self, problem: str) -> EngineError:
         return EngineError(f"{problem}; see {self.directory / 'mariadb.log'}")
@@ -799,12 +790,12 @@ class Engine:
         """Closes the connections `sessions`."""
         await diagnostics.disconnect(self.admin, sessions)
 
-    async def watch_tables(self, on_change: Callable[[diagnostics.ProblemTables], None]) -> None:
-        """Calls `on_change` with the tables that replicate badly, now and after DDL, until cancelled."""
-        while True:
-            with contextlib.suppress(SqlError, ProtocolError), contextlib.closing(await self.connect()) as connection:
-                await diagnostics.watch_tables(connection, self._clock, on_change)
-            await self._clock.sleep(diagnostics.KEYS_CHECK_S)
+    async def watch_tables(self, report: Callable[..., None]) -> None:
+        """Calls `report` with the tables that replicate badly, as fields of the status report, until cancelled."""
+        try:
+            await problem_tables.watch(self.connect, self._clock, report)
+        finally:
+            report(tables_without_key=[], tables_with_versioned_cascade=[])
 
 
 @contextlib.contextmanager

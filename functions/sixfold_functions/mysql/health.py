@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
-from typing import NamedTuple
 
 from sixfold import clock as clocks
 from sixfold import times
 from sixfold_functions.mysql import election
-from sixfold_functions.mysql.diagnostics import ProblemTables
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.member import Member
@@ -33,8 +30,6 @@ BLOCKED_URGENT_S_MAX = 1.0
 """The same on a replica that is to become the primary."""
 BLOCKER_SHOWN_S = 600.0
 """How long the status names a client that was disconnected."""
-TABLES_REPORTED_MAX = 5
-TABLES_LOGGED_MAX = 100
 _DISK_FULL = "its disk is full"
 
 
@@ -75,81 +70,6 @@ async def watch_disk(member: Member, engine: Engine) -> None:
             and member.election.healthy_replicas
         ):
             raise DatabaseError(f"{problem}, so a replica takes over")
-
-
-class _TableWarning(NamedTuple):
-    """What the log says about the tables in the field `field` of `ProblemTables`."""
-
-    field: str
-    level: int
-    action: str
-    message: str
-
-
-_TABLE_WARNINGS = (
-    _TableWarning(
-        "without_key",
-        logging.WARNING,
-        "mysql.server.tables_without_key",
-        "tables without a primary key slow replicas and failovers down; add one",
-    ),
-    _TableWarning(
-        "with_versioned_cascade",
-        logging.ERROR,
-        "mysql.server.versioned_cascade",
-        "cascades into tables with system versioning give each server other history; use RESTRICT",
-    ),
-    _TableWarning(
-        "with_other_engine",
-        logging.ERROR,
-        "mysql.server.other_engine",
-        "tables whose partitions are not InnoDB show changes before they are durable, and are not encrypted; "
-        "create them again without ENGINE",
-    ),
-    _TableWarning(
-        "with_history_limit",
-        logging.WARNING,
-        "mysql.server.history_limit",
-        "with PARTITION BY SYSTEM_TIME LIMIT, each server may put a history row into another partition; name no "
-        "partitions in queries, and use DELETE HISTORY",
-    ),
-    _TableWarning(
-        "with_fulltext_and_virtual",
-        logging.WARNING,
-        "mysql.server.fulltext_virtual",
-        "searches can miss new rows after ALTER TABLE on a table with a full-text index and a virtual column; "
-        "run ALTER TABLE with FORCE after each change of such a table",
-    ),
-    _TableWarning(
-        "with_time_zone_column",
-        logging.WARNING,
-        "mysql.server.time_zone_column",
-        "a stored generated column depends on the session's time zone, and replicas of MariaDB 11.8 compute it in "
-        "their own; let no session change time_zone, or use DATETIME for it and its sources",
-    ),
-)
-
-
-async def watch_keys(member: Member, engine: Engine) -> None:
-    """Reports the tables whose definitions harm replication, until cancelled."""
-    reported: dict[str, list[str]] = {}
-
-    def report(tables: ProblemTables) -> None:
-        for warning in _TABLE_WARNINGS:
-            names = getattr(tables, warning.field)
-            if new_names := sorted(set(names).difference(reported.get(warning.field, ()))):
-                logger = member.logger.bind(action=warning.action, count=len(new_names))
-                logger.log(warning.level, warning.message, tables=new_names[:TABLES_LOGGED_MAX])
-            reported[warning.field] = names
-        member.update(
-            tables_without_key=tables.without_key[:TABLES_REPORTED_MAX],
-            tables_with_versioned_cascade=tables.with_versioned_cascade[:TABLES_REPORTED_MAX],
-        )
-
-    try:
-        await engine.watch_tables(report)
-    finally:
-        member.update(tables_without_key=[], tables_with_versioned_cascade=[])
 
 
 class BlockerMonitor:

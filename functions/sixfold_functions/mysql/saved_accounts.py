@@ -59,7 +59,7 @@ async def read(server: Connection) -> dict[Account, Rows]:
 
 async def load(process: Process, keys: Keys) -> SavedAccounts | None:
     """Returns what was last saved for the database with `keys`; None if nothing was. Raises BusError."""
-    if event := (await topics.load_saved_accounts(process)).get(keys.volume):
+    if event := await topics.load_saved_accounts(process, keys.volume):
         with contextlib.suppress(DatabaseError):  # it is of a database that a restore of the system has left out
             content = zlib.decompress(keys.unseal(_PURPOSE, event.accounts))
             return SavedAccounts(event.restore_id, dict(msgspec.json.decode(content, type=list[tuple[Account, Rows]])))

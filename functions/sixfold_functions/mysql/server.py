@@ -383,7 +383,7 @@ class Server:
         self._failures = 0
         member.update(needs_bootstrap=False)
         member.update(role=election.PRIMARY, gtid=str(recorder.gtid), lag_ms=0, verdict=election.VERIFIED)
-        await race(self._serve_until_handover(recorder), health.watch_keys(member, engine), member.watch_isolation())
+        await race(self._serve_until_handover(recorder), engine.watch_tables(member.update), member.watch_isolation())
 
     async def _serve_until_handover(self, recorder: Recorder) -> None:
         member = self._member

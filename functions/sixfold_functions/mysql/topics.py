@@ -70,25 +70,35 @@ def build_servers_topic(name: str) -> TopicSpec:
     return TopicSpec(name=f"mysql.servers.{name}", partitions=1, retention_ms=3_600_000)
 
 
-async def load_definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False) -> dict[str, DatabaseDefined]:
-    """Returns all databases by name; with `deleted`, also those that no longer exist."""
-    databases: dict[str, DatabaseDefined] = {}
+async def _load_latest[E: Event](bus: Bus, registry: TypeRegistry, topic: TopicSpec, event_type: type[E]) -> list[E]:
+    """Returns the last event of a type for each key of `topic`. Raises BusError."""
+    events = dict[bytes | None, E]()
 
     def apply(event: Event) -> None:
-        if isinstance(event, DatabaseDefined) and _NAME.fullmatch(event.name):
-            databases[event.name] = event
+        if isinstance(event, event_type):
+            events[get_key(event)] = event
 
-    await bus.create_topics([DATABASES])
-    await reader.read_once(bus, registry, DATABASES.name, apply)
-    return {name: database for name, database in sorted(databases.items()) if deleted or not database.deleted}
+    await bus.create_topics([topic])
+    await reader.read_once(bus, registry, topic.name, apply)
+    return list(events.values())
 
 
-async def load_definition(process: Process, name: str) -> DatabaseDefined:
+async def load_definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False) -> dict[str, DatabaseDefined]:
+    """Returns all databases by name; with `deleted`, also those that no longer exist."""
+    databases = await _load_latest(bus, registry, DATABASES, DatabaseDefined)
+    return {
+        database.name: database
+        for database in sorted(databases, key=lambda database: database.name)
+        if _NAME.fullmatch(database.name) and (deleted or not database.deleted)
+    }
+
+
+async def load_definition(process: Process, name: str, *, deleted: bool = False) -> DatabaseDefined:
     """Returns the settings of the database `name`. The name may be empty if there is only one database.
 
-    Raises UsageError if the database is not found.
+    With `deleted`, a name may be that of a deleted database. Raises UsageError if the database is not found.
     """
-    databases = await load_definitions(process.require_bus(), process.registry)
+    databases = await load_definitions(process.require_bus(), process.registry, deleted=deleted and bool(name))
     if not name and len(databases) == 1:
         return next(iter(databases.values()))
     if not name and databases:
@@ -211,30 +221,14 @@ async def load_backup_events[BackupEvent: (DatabaseBackupChecked, DatabaseGapFou
     process: Process, volume: str, event_type: type[BackupEvent]
 ) -> list[BackupEvent]:
     """Returns the events of a type about the backup of `volume`: the last one for each key. Raises BusError."""
-    bus = process.require_bus()
-    events = dict[bytes | None, BackupEvent]()
-
-    def apply(event: Event) -> None:
-        if isinstance(event, event_type) and event.volume == volume:
-            events[get_key(event)] = event
-
-    await bus.create_topics([BACKUPS])
-    await reader.read_once(bus, process.registry, BACKUPS.name, apply)
-    return list(events.values())
+    events = await _load_latest(process.require_bus(), process.registry, BACKUPS, event_type)
+    return [event for event in events if event.volume == volume]
 
 
-async def load_saved_accounts(process: Process) -> dict[str, DatabaseAccountsSaved]:
-    """Returns the last saved accounts of each database, by their volume. Raises BusError."""
-    bus = process.require_bus()
-    events: dict[str, DatabaseAccountsSaved] = {}
-
-    def apply(event: Event) -> None:
-        if isinstance(event, DatabaseAccountsSaved):
-            events[event.volume] = event
-
-    await bus.create_topics([ACCOUNTS])
-    await reader.read_once(bus, process.registry, ACCOUNTS.name, apply)
-    return events
+async def load_saved_accounts(process: Process, volume: str) -> DatabaseAccountsSaved | None:
+    """Returns the last saved accounts of the database with `volume`; None if there are none. Raises BusError."""
+    events = await _load_latest(process.require_bus(), process.registry, ACCOUNTS, DatabaseAccountsSaved)
+    return next((event for event in events if event.volume == volume), None)
 
 
 async def load_last_check(process: Process, volume: str) -> DatabaseBackupChecked | None:

@@ -193,6 +193,31 @@ def test_tables_that_can_give_wrong_results_are_logged(shop: Database) -> None:
     shop.run(f"DROP TABLE {', '.join(with_time_zone)}")
 
 
+@pytest.mark.long
+def test_the_log_names_each_kind_of_table_that_harms_replication(shop: Database) -> None:
+    key = "id INT PRIMARY KEY"
+    definitions = {
+        "tables_without_key": "(id INT)",
+        "other_engine": f"({key}) PARTITION BY HASH (id) (PARTITION p ENGINE=MyISAM)",
+        "history_limit": f"({key}) WITH SYSTEM VERSIONING PARTITION BY SYSTEM_TIME LIMIT 10 PARTITIONS 2",
+        "fulltext_virtual": f"({key}, body TEXT, n INT AS (id + 1) VIRTUAL, FULLTEXT (body))",
+        "time_zone_column": f"({key}, at TIMESTAMP NULL, day DATE AS (DATE(at)) STORED)",
+    }
+    log = shop.sixfold.data_dir / f"logs/mysql.server.shop.{shop.primary()['server']}.log"
+    shop.run(*(f"CREATE TABLE harm_{action} {definition}" for action, definition in definitions.items()))
+
+    def list_logged() -> set[str]:
+        lines = log.read_text().splitlines()
+        return {
+            action
+            for action in definitions
+            if any(f"mysql.server.{action}" in line and f"shop.harm_{action}" in line for line in lines)
+        }
+
+    eventually_sync(lambda: list_logged() == set(definitions), "the log names all tables")
+    shop.run(*(f"DROP TABLE harm_{action}" for action in definitions))
+
+
 def test_doctor_names_the_versioned_tables_that_a_cascade_changes(shop: Database) -> None:
     def diagnose() -> str:
         return shop.sixfold.run("doctor", "--json").stdout

@@ -322,7 +322,7 @@ def _replace_surroundings() -> Iterator[None]:
         mock.patch.multiple(
             topics, publish_to_backups=backup.publish_to_backups, load_backup_events=backup.load_backup_events
         ),
-        mock.patch.multiple(topics, load_saved_accounts=mock.AsyncMock(return_value={})),
+        mock.patch.multiple(topics, load_saved_accounts=mock.AsyncMock(return_value=None)),
         mock.patch.multiple(reader, TopicView=backup.TopicView),
         mock.patch.multiple(snapshots, unpack_newest=backup.unpack_newest),
         mock.patch.multiple(primary, PrimarySnapshots=backup.PrimarySnapshots),

@@ -77,9 +77,7 @@ async def _check(process: Process, database: DatabaseDefined, last_check: Databa
     from sixfold_functions.mysql.backup import cycle, snapshots
 
     backup = volumes.Backup(process, database.volume)
-    latest = await topics.load_definition(
-        process, database.name
-    )  # a change of its settings does not restart this service
+    latest = await topics.load_definition(process, database.name)  # new settings do not restart this service
     database = latest if latest.volume == database.volume else database
     if last_check and not last_check.error and 0 <= clocks.now_ms(process.clock) - last_check.at_ms < IDLE_MS:
         end = await snapshots.read_end_position(backup)

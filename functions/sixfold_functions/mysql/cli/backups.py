@@ -76,19 +76,6 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     check: DatabaseBackupChecked | None
 
 
-async def load_definition(process: Process, name: str) -> DatabaseDefined:
-    """Returns the definition of the database `name`, even if it was deleted. Raises UsageError.
-
-    An empty name selects the only existing database.
-    """
-    if not name:
-        return await topics.load_definition(process, name)
-    definitions = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
-    if name not in definitions:
-        raise errors.unknown_name_error("database", name, definitions, "`sixfold mysql list` shows all")
-    return definitions[name]
-
-
 async def _load_backup_status(process: Process, database: DatabaseDefined) -> BackupStatus:
     backup = volumes.Backup(process, database.volume)
     window = await backup.window()
@@ -162,7 +149,7 @@ async def backups(process: Process, name: Name = "") -> Result:
 
     Example:  sixfold mysql list-backups shop
     """
-    database = await load_definition(process, name)
+    database = await topics.load_definition(process, name, deleted=True)
     status = await _load_backup_status(process, database)
     if not database.deleted and not await _has_replica(process, database):
         warning = (
@@ -308,7 +295,7 @@ def _create_from_backup(
         """Returns None if the new database has found a gap in the log. The next attempt knows it."""
         async with base.process(ctx) as process, topics.lock_database(process, new):
             bus = process.require_bus()
-            source = await load_definition(process, source_name)
+            source = await topics.load_definition(process, source_name, deleted=True)
             if new == source.name:
                 raise errors.UsageError(f"expected another name than {new}, so that its backup stays restorable")
             existing = await topics.load_definitions(bus, process.registry, deleted=True)

@@ -52,7 +52,7 @@ async def replace(
         database = await topics.load_definition(process, name)
         secrets = await keys.unlock(process, database, wait=False)
         await creation.start(process, database)
-        await instances.delete_data(process, await backups.load_definition(process, restored_name))
+        await instances.delete_data(process, await topics.load_definition(process, restored_name, deleted=True))
         await creation.start(process, kept)
         kept_info = await creation.write_connection_info(process, kept, secrets)
         connection_info = await backups.describe_restored(process, database, secrets)

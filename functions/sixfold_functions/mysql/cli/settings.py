@@ -13,22 +13,18 @@ from rich.table import Table
 from sixfold import errors
 from sixfold.cli import output
 from sixfold.cli.command import Result, command
-from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import access, client, election, settings, topics
+from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
+from sixfold_functions.mysql import access, client, settings, topics
 from sixfold_functions.mysql.cli import restart
 from sixfold_functions.mysql.cli.creation import Database
-from sixfold_functions.mysql.errors import DatabaseError
 
 app = typer.Typer(
     no_args_is_help=True,
     help="Show and change MariaDB's settings on all servers of a database.",
     epilog="Example:  sixfold mysql settings set max_connections=1500",
 )
-
-APPLY_TIMEOUT_S = 60.0
 
 
 class Setting(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,24 +113,12 @@ async def _change(process: Process, name: str, changes: Mapping[str, str | None]
 
 async def _wait_for_servers(process: Process, database: DatabaseDefined) -> set[str]:
     """Waits until all running servers have seen the settings. Returns the names of those that differ somewhere."""
-    deadline_s = process.clock.monotonic() + APPLY_TIMEOUT_S
-    with Wait("applying the settings"):
-        while True:
-            late = []
-            differing = set[str]()
-            for report in await client.load_server_reports(process, database):
-                if report.activity and report.activity.settings_revision >= database.settings_revision:
-                    differing.update(report.activity.different_settings)
-                elif report.role in election.RUNNING_ROLES:
-                    late.append(report.server)
-            if not late:
-                return differing
-            if process.clock.monotonic() > deadline_s:
-                raise DatabaseError(
-                    f"the settings are stored, but server {', '.join(late)} has not applied them within "
-                    f"{APPLY_TIMEOUT_S:g} s. See: sixfold mysql status {database.name}"
-                )
-            await process.clock.sleep(client.POLL_S)
+
+    def has_seen(report: DatabaseServerReported) -> bool:
+        return report.activity is not None and report.activity.settings_revision >= database.settings_revision
+
+    reports = await client.wait_until_applied(process, database, "the settings", has_seen)
+    return {name for report in reports if report.activity for name in report.activity.different_settings}
 
 
 async def _build_result(process: Process, database: DatabaseDefined, current: Mapping[str, str]) -> Result:

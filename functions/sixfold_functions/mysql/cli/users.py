@@ -21,7 +21,6 @@ from sixfold_functions.mysql import (
     accounts,
     client,
     connection_files,
-    election,
     keys,
     time_zones,
     topics,
@@ -29,7 +28,6 @@ from sixfold_functions.mysql import (
 from sixfold_functions.mysql.accounts import Account
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.cli.creation import Database, Name
-from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication import protocol
 
 users_app = typer.Typer(
@@ -42,8 +40,6 @@ schemas_app = typer.Typer(
     help="Create, list and delete the schemas of a database.",
     epilog="Example:  sixfold mysql schemas create billing",
 )
-ROTATION_TIMEOUT_S = 30.0
-"""How long `rotate` waits until the running servers use a new secret."""
 
 User = Annotated[str, typer.Argument(help="USER, or USER@HOST with a pattern of addresses, such as 10.0.%.")]
 Schema = Annotated[str, typer.Argument(help="Name of the schema.")]
@@ -307,7 +303,9 @@ async def rotate(
             database, database_keys = await access.load_database(process, name)
             database = await _store_next_version(process, database, database_keys, secret)
             connection_info = connection_files.write(process, database, database_keys)
-            await _wait_for_servers(process, database)
+            await client.wait_until_applied(
+                process, database, "the new secret", lambda report: report.secret_versions == database.secret_versions
+            )
     directory = Path(connection_info.ca_file).parent
     file = {keys.CERTIFICATES: "ca.pem", accounts.REPLICA: "replica.cnf"}.get(secret, "password")
     subject = "the certificates are" if certificates else f"the password of {secret} is"
@@ -322,27 +320,6 @@ async def _store_next_version(
     await topics.define(process, database, previous=previous)
     database_keys.versions = versions
     return database
-
-
-async def _wait_for_servers(process: Process, database: DatabaseDefined) -> None:
-    """Waits until each running server has the new certificates and the new password of `replica`."""
-    deadline_s = process.clock.monotonic() + ROTATION_TIMEOUT_S
-    with Wait("waiting for the servers"):
-        while True:
-            pending = [
-                report.server
-                for report in await client.load_server_reports(process, database)
-                if report.role in (election.PRIMARY, election.REPLICA)
-                and report.secret_versions != database.secret_versions
-            ]
-            if not pending:
-                return
-            if process.clock.monotonic() > deadline_s:
-                raise DatabaseError(
-                    f"expected all servers to use the new secret within {ROTATION_TIMEOUT_S:g} s, but "
-                    f"{', '.join(pending)} still use the old one; restart them"
-                )
-            await process.clock.sleep(client.POLL_S)
 
 
 @command()
