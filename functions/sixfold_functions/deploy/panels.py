@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from sixfold.dashboard import blocks
@@ -15,6 +15,7 @@ from sixfold.dashboard.blocks import (
     Code,
     DescriptionList,
     Link,
+    Note,
     Page,
     Stage,
     Status,
@@ -33,10 +34,14 @@ DEPLOYMENTS_MAX = 50
 _SCANNED_MAX = 1000
 """The panel checks at most this many of the newest deployments to find those that the caller may read."""
 _WAITS = {
-    model.READY: ("Switch traffic", "The new instances get the traffic.", "READY_WAIT"),
-    model.BAKING: ("Finish", "The traffic can then no longer move back to the old instances.", "TERMINATION_WAIT"),
+    model.READY: ("Switch traffic", "Give the traffic to the new instances?", "READY_WAIT"),
+    model.BAKING: (
+        "Finish",
+        "Finish? The traffic can then no longer move back to the old instances.",
+        "TERMINATION_WAIT",
+    ),
 }
-"""By status: the button that ends the wait, its effect, and the wait's name in the API."""
+"""By status: the button that ends the wait, its question, and the wait's name in the API."""
 
 
 async def _read_names(view: View, deployment: DeploymentChanged) -> tuple[str, str, dict[str, str]]:
@@ -81,39 +86,82 @@ def _format_progress(deployment: DeploymentChanged) -> list[Cell]:
     return [Status(f"{count} {state.text.lower()}", state.tone) for state, count in counted]
 
 
+async def _describe(view: View, deployment: DeploymentChanged) -> dict[str, Cell]:
+    """Returns the facts by which a dialog names a deployment."""
+    application, group, _ = await _read_names(view, deployment)
+    return {
+        "Deployment": Code(deployment.deployment_id),
+        "Group": f"{application}/{group}",
+        "Revision": Code(deployment.revision),
+    }
+
+
+async def _report_outcome(view: View, deployment_id: str, *wanted: str) -> Note:
+    """Waits until a deployment has a status in `wanted`, or has ended. Then it waits for its rollback, if it has one."""
+
+    async def read_outcome() -> Note | None:
+        states = (await client.read_history(view.process)).deployments
+        deployment = states.get(deployment_id)
+        if deployment is None or deployment.status not in (*wanted, *model.ENDED):
+            return None
+        cells: list[Cell] = [_link_deployment(deployment_id), blocks.status(deployment.status), deployment.reason]
+        is_good = deployment.status in wanted
+        if deployment.rollback_id:
+            rollback = states.get(deployment.rollback_id)
+            if rollback is None or rollback.status not in model.ENDED:
+                return None
+            cells += [_link_deployment(rollback.deployment_id, "Its rollback"), blocks.status(rollback.status)]
+            is_good &= rollback.status == model.SUCCEEDED
+        return Note(cells, "good" if is_good else "bad")
+
+    pending = Note(["The request is stored, and has not ended yet.", _link_deployment(deployment_id)], "warning")
+    return await view.wait_for(read_outcome) or pending
+
+
 async def _build_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
     if deployment.status in model.ENDED:
         return await _build_rollback_actions(view, history, deployment)
     if deployment.blue_green and deployment.creator.startswith(model.ROLLBACK):
         return []  # it moves the traffic back, and ignores all signals
     deployment_id = deployment.deployment_id
-    (application, group, _) = await _read_names(view, deployment)
+    about = await _describe(view, deployment)
+    call = functools.partial(view.call, "codedeploy", deploymentId=deployment_id)
 
-    def build_action(label: str, effect: str, tone: blocks.Tone, operation: str, **parameters: Any) -> Action:
-        call = functools.partial(view.call, "codedeploy", operation, deploymentId=deployment_id, **parameters)
-        question = f"{label}: {deployment_id[:13]} of {application}/{group}? {effect}"
-        return view.action(label, lambda _: call(), about=deployment_id, confirm=question, tone=tone)
+    async def end_wait(wait: str, _text: str) -> Note:
+        await call("ContinueDeployment", deploymentWaitType=wait)
+        return await _report_outcome(view, deployment_id, *{model.BAKING, model.SUCCEEDED} - {deployment.status})
+
+    async def stop(_text: str, *, roll_back: bool = False) -> Note:
+        await call("StopDeployment", autoRollbackEnabled=roll_back)
+        return await _report_outcome(view, deployment_id, model.STOPPED)
 
     actions = []
     if deployment.status in _WAITS and await _is_allowed(view, "ContinueDeployment", deployment):
-        label, effect, wait = _WAITS[deployment.status]
-        actions.append(build_action(label, effect, "good", "ContinueDeployment", deploymentWaitType=wait))
-    if await _is_allowed(view, "StopDeployment", deployment):
-        if not deployment.blue_green:  # a blue/green deployment that is stopped always gives its traffic back
-            effect = "Instances that have the new revision keep it."
-            actions.append(build_action("Stop", effect, "bad", "StopDeployment", autoRollbackEnabled=False))
-        if deployment.blue_green or not model.is_repair(deployment):  # it cannot be rolled back
-            effect = "The last revision that succeeded serves again."
-            actions.append(
-                build_action("Stop and roll back", effect, "bad", "StopDeployment", autoRollbackEnabled=True)
-            )
+        label, question, wait = _WAITS[deployment.status]
+        run = functools.partial(end_wait, wait)
+        actions.append(view.action(label, run, about=about, confirm=question, tone="good"))
+    if not await _is_allowed(view, "StopDeployment", deployment):
+        return actions
+    if not deployment.blue_green:  # a blue/green deployment that is stopped always gives its traffic back
+        question = "Stop this deployment? Instances that have the new revision keep it."
+        actions.append(view.action("Stop", stop, about=about, confirm=question, tone="bad"))
+    if deployment.blue_green or not model.is_repair(deployment):  # it cannot be rolled back
+        good = (other.revision for other in _iter_changes(history, deployment) if other.status == model.SUCCEEDED)
+        about = {**about, "Last good revision": Code(next(good, "none"))}
+        question = "Stop this deployment? The last good revision serves again."
+        stop_and_roll_back = functools.partial(stop, roll_back=True)
+        actions.append(view.action("Stop and roll back", stop_and_roll_back, about=about, confirm=question, tone="bad"))
     return actions
+
+
+def _iter_changes(history: client.History, deployment: DeploymentChanged) -> Iterator[DeploymentChanged]:
+    """Yields the deployments of the same group, newest first. Those for instances that joined change no revision."""
+    return (other for other in history.iter_newest_first(deployment.group_id) if other.creator != model.JOIN)
 
 
 async def _build_rollback_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
     """Returns the button that deploys the previous revision again, if `deployment` is the newest of its group."""
-    # A deployment for instances that joined does not change the group's revision.
-    newest_first = (other for other in history.iter_newest_first(deployment.group_id) if other.creator != model.JOIN)
+    newest_first = _iter_changes(history, deployment)
     deployment_id = deployment.deployment_id
     if model.is_repair(deployment) or next(newest_first, deployment).deployment_id != deployment_id:
         return []
@@ -126,22 +174,22 @@ async def _build_rollback_actions(view: View, history: client.History, deploymen
     if last_good is None or not has_group or not await _is_allowed(view, "CreateDeployment", deployment):
         return []
     application, group, _ = await _read_names(view, deployment)
-    roll_back = functools.partial(
-        view.call,
-        "codedeploy",
-        "CreateDeployment",
-        applicationName=application,
-        deploymentGroupName=group,
-        revision=revisions.build_artifact_location(last_good),
-        description=f"Rolls back {deployment_id}",
-        ignoreApplicationStopFailures=True,
-    )
-    question = f"Deploy revision {last_good.revision[:12]} to {application}/{group} again?"
-    return [
-        view.action(
-            "Roll back", lambda _: roll_back(), about=f"{deployment_id} {last_good.deployment_id}", confirm=question
+
+    async def roll_back(_text: str) -> Note:
+        response = await view.call(
+            "codedeploy",
+            "CreateDeployment",
+            applicationName=application,
+            deploymentGroupName=group,
+            revision=revisions.build_artifact_location(last_good),
+            description=f"Rolls back {deployment_id}",
+            ignoreApplicationStopFailures=True,
         )
-    ]
+        return await _report_outcome(view, response["deploymentId"], model.SUCCEEDED)
+
+    about = await _describe(view, deployment)
+    about["Returns to"] = [Code(last_good.revision), f"of {last_good.deployment_id}"]
+    return [view.action("Roll back", roll_back, about=about, confirm="Deploy the earlier revision again?")]
 
 
 async def _show(view: View) -> Page:

@@ -25,6 +25,7 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold_functions.git import access, catalog, client
 from sixfold_functions.git.file_browser.files import FilesPage
@@ -250,15 +251,37 @@ async def _render_pull_requests(view: View) -> Page:
         # Show the diff of the commits that the buttons act on. The branch may have moved since GetPullRequest.
         base = target.get("mergeBase") or target["destinationCommit"]
         page_blocks.append(await _render_diff(view, name, base, target["sourceCommit"]))
-    actions = (
-        await _build_actions(view, pull, approvers, is_ready=not any(check.is_blocking for check in checks))
-        if is_open
-        else []
-    )
+    actions = []
+    if is_open:
+        if conflicts := await _list_conflicts(view, target):
+            advice = "These files have conflicts. Merge the destination into the source in a clone, and push:"
+            page_blocks.insert(0, Note([advice, *map(Code, conflicts)], "bad"))
+        is_ready = not conflicts and not any(check.is_blocking for check in checks)
+        actions = await _build_actions(view, pull, approvers, is_ready=is_ready)
     state = _render_state(is_open=is_open, is_merged=target["mergeMetadata"]["isMerged"])
     trail = [link("Pull requests", "pull-requests")]
     # No automatic reload: after a push, the buttons would act on a commit that the reviewer has not read.
     return Page(f"#{number} {pull['title']}", page_blocks, state, trail, actions=actions, refresh_s=None)
+
+
+async def _list_conflicts(view: View, target: Any) -> list[str]:
+    """Returns the files that keep a pull request from being merged, if the caller may see them."""
+    if not await is_allowed(view, "GetMergeConflicts", target["repositoryName"]):
+        return []
+    try:
+        response = await view.call(
+            "codecommit",
+            "GetMergeConflicts",
+            repositoryName=target["repositoryName"],
+            sourceCommitSpecifier=target["sourceCommit"],
+            destinationCommitSpecifier=target["destinationCommit"],
+            mergeOption="THREE_WAY_MERGE",
+            conflictDetailLevel="LINE_LEVEL",
+        )
+    except AwsError as error:  # for example, the change is too large; it can still be read and closed
+        view.omissions.add(f"Conflicts are not shown: {error.message}")
+        return []
+    return [conflict["filePath"] for conflict in response["conflictMetadataList"]]
 
 
 def _render_comments(threads: Sequence[Any]) -> list[Block]:
@@ -288,7 +311,13 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
         target[member] for member in ("repositoryName", "destinationReference", "sourceCommit")
     )
     call = functools.partial(view.call, "codecommit", pullRequestId=pull["pullRequestId"])
-    offer = functools.partial(view.action, about=pull["revisionId"])
+    about: dict[str, Cell] = {
+        "Pull request": f"#{pull['pullRequestId']} {pull['title']}",
+        "Repository": name,
+        "Branches": _format_branches(target["sourceReference"], destination),
+        "Commit": Code(source),
+    }
+    offer = functools.partial(view.action, about=about)
     actions = []
     caller_arn = iam.format_session_arn(iam.get_caller(view.build_call("codecommit", "GetPullRequest"), 0).session)
     if caller_arn != pull["authorArn"] and await is_allowed(view, "UpdatePullRequestApprovalState", name):
@@ -296,14 +325,14 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
         parameters = {"revisionId": pull["revisionId"], "approvalState": state}
         actions.append(offer(label, lambda _: call("UpdatePullRequestApprovalState", **parameters)))
 
-    async def merge(operation: str, _text: str) -> None:
+    async def merge(operation: str, _text: str) -> str:
         await call(operation, repositoryName=name, sourceCommitId=source, conflictDetailLevel="LINE_LEVEL")
+        return f"Merged {source[:12]} into {destination.removeprefix(_HEADS)}."
 
     for label, operation in _MERGES.items() if is_ready else ():
         if await is_allowed(view, operation, name, destination):
-            question = f"{label} {source[:12]} into {destination.removeprefix(_HEADS)} of {name}?"
             run = functools.partial(merge, operation)
-            actions.append(offer(label, run, confirm=question, tone="good" if label == "Merge" else ""))
+            actions.append(offer(label, run, tone="good" if label == "Merge" else ""))
 
     async def post_comment(text: str) -> None:
         commits = {"beforeCommitId": target["destinationCommit"], "afterCommitId": source}

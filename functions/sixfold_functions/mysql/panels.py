@@ -46,15 +46,19 @@ def _summarize_status(state: client.DatabaseStatus) -> Status:
     return Status("degraded", "warning")
 
 
-def _build_promotion_action(view: View, database: DatabaseDefined, server: DatabaseServerReported) -> Action | None:
+def _build_promotion_action(
+    view: View, database: DatabaseDefined, server: DatabaseServerReported, primary: str
+) -> Action | None:
     if server.role != election.REPLICA:
         return None
 
     async def promote(_text: str) -> str:
         return f"{await client.promote(view.process, database, server.server)} is the primary of {database.name}."
 
-    question = f"Make {server.server} the primary of {database.name}? Open transactions are rolled back."
-    return view.action("Promote", promote, about=f"{database.volume} {server.server}", confirm=question)
+    about = {"Database": database.name, "Volume": database.volume, "Primary now": primary, "New primary": server.server}
+    return view.action(
+        "Promote", promote, about=about, confirm="Change the primary? Open transactions are rolled back."
+    )
 
 
 def _build_activity_table(servers: Sequence[DatabaseServerReported]) -> Table:
@@ -111,7 +115,7 @@ async def _show(view: View) -> Page:
             Code(server.gtid),
             server.lag_ms,
             server.message,
-            _build_promotion_action(view, database, server),
+            _build_promotion_action(view, database, server, state.primary),
         )
         for server in state.servers
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -15,18 +16,22 @@ from sixfold.dashboard.blocks import (
     Code,
     DescriptionList,
     Link,
+    Note,
     Page,
     Stage,
     Status,
     Step,
     Table,
+    Time,
     link,
 )
 from sixfold.dashboard.panel import Panel, View
 from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions.deploy import client as deploy
-from sixfold_functions.pipeline import catalog, client, model, routes
+from sixfold_functions.git import client as git
+from sixfold_functions.pipeline import catalog, client, model, routes, triggers, work
 from sixfold_functions.pipeline.build import logs
+from sixfold_functions.pipeline.model import Execution
 
 PIPELINES_MAX = 100
 LOGS_MAX = 6
@@ -57,64 +62,144 @@ def _to_status(state: Any) -> Status:
     return blocks.status(state.get("latestExecution", {}).get("status", "Not run"))
 
 
-async def _build_approval_actions(view: View, name: str, stage: str, action: Any) -> list[Action]:
-    """Returns the buttons of an action that waits for an approval."""
-    token = action.get("latestExecution", {}).get("token")
-    if token is None or not await _is_allowed(view, "PutApprovalResult", name, stage, action["actionName"]):
+async def _find_execution(view: View, name: str, execution_id: str) -> Execution | None:
+    history = await client.read_history(view.process)
+    return history.find_execution(history.pipeline(name).id, execution_id)
+
+
+def _format_commit(commit: str, message: str) -> list[Cell]:
+    return [Code(commit[:12]), blocks.shorten(message.partition("\n")[0], 100)]
+
+
+def _list_commits(execution: Execution) -> list[Cell]:
+    """Returns the id and the subject of each commit that an execution works on."""
+    first_stage = [stage.name for stage in execution.declaration.stages[:1]]
+    runs = (run for run in work.list_succeeded_runs(execution) if run.stage in first_stage)
+    commits = {artifact.revision: artifact.summary for run in runs for artifact in run.artifacts.values()}
+    if not commits and execution.origin:
+        commits = {execution.origin.commit: execution.origin.message}
+    return [_format_commit(commit, message) for commit, message in commits.items() if commit]
+
+
+def _describe(execution: Execution) -> dict[str, Cell]:
+    """Returns the facts by which a dialog names an execution."""
+    return {
+        "Execution": f"{execution.pipeline}/{execution.number}",
+        "Commit": _list_commits(execution),
+        "For": execution.ref.removeprefix("refs/heads/"),
+        "Started": Time(execution.started_at_ms),
+    }
+
+
+async def _report_status(view: View, name: str, execution_id: str, event: str, tone: blocks.Tone = "busy") -> Note:
+    """Returns what has happened to an execution, and its present status. It can run for days, so this does not wait."""
+    execution = await _find_execution(view, name, execution_id)
+    if execution is None:
+        return Note(f"The pipeline {name} was deleted.", "bad")
+    subject = _link_pipeline(name, f"{name}/{execution.number}", execution.id)
+    return Note([subject, *_list_commits(execution), event, blocks.status(execution.status)], tone)
+
+
+async def _build_approval_actions(view: View, execution: Execution | None, run_id: str) -> list[Action]:
+    """Returns the buttons of the run of an action, if it waits for an approval."""
+    run = execution.run(run_id) if execution else None
+    if not (execution and run and run.status == model.IN_PROGRESS and execution.get_action(run).provider == "Manual"):
+        return []
+    name = execution.pipeline
+    if not await _is_allowed(view, "PutApprovalResult", name, run.stage, run.name):
         return []
 
-    async def submit(status: str, summary: str) -> None:
-        names = {"pipelineName": name, "stageName": stage, "actionName": action["actionName"]}
+    async def submit(status: str, summary: str) -> Note:
+        names = {"pipelineName": name, "stageName": run.stage, "actionName": run.name}
         result = {"status": status, "summary": summary}
-        await view.call("codepipeline", "PutApprovalResult", **names, token=token, result=result)
+        await view.call("codepipeline", "PutApprovalResult", **names, token=run.id, result=result)
+        return await _report_status(view, name, execution.id, f"was {status.lower()}.", "good")
 
     message = ""
     if await _is_allowed(view, "ListActionExecutions", name):
-        runs = (execution.run(token) for execution in (await client.read_history(view.process)).search(token))
-        message = next((str(run.configuration.get("CustomData", "")) for run in runs if run), "")
-        message = blocks.shorten(message, _DETAIL_CHARS_MAX)
-    offer = functools.partial(view.action, about=token, prompt="Comment")
-    subject = f"{action['actionName']} of {name}"
+        message = blocks.shorten(run.configuration.get("CustomData", ""), _DETAIL_CHARS_MAX)
+    about = {**_describe(execution), "Stage": run.stage, "Action": run.name, "Asked": Time(run.started_at_ms)}
+    offer = functools.partial(view.action, about=about, prompt="Comment")
+    subject = f"{run.name} of {name}"
     return [
         offer("Approve", functools.partial(submit, "Approved"), confirm=f"Approve {subject}? {message}", tone="good"),
         offer("Reject", functools.partial(submit, "Rejected"), confirm=f"Reject {subject}?", tone="bad"),
     ]
 
 
+async def _may_read_branch(view: View, repository: str) -> bool:
+    """A declaration can name any repository, also one that its author may not read."""
+    if view.is_operator:
+        return True
+    tags = await git.read_tag_keys(view.process, repository)
+    return await view.is_allowed("codecommit:GetBranch", git.arn(repository), context=tags)
+
+
+async def _describe_sources(view: View, name: str) -> dict[str, Cell]:
+    """Returns the commit that a new execution would take from each branch."""
+    pipeline_catalog = await catalog.read(view.process)
+    repositories = await view.process.resources.get(git.open_repositories)
+    sources = [(name, "")]
+    if is_from_api := pipeline_catalog.is_from_api(name):
+        actions = pipeline_catalog.declarations[name].stages[0].actions
+        sources = [triggers.resolve_source(pipeline_catalog, repositories, action) for action in actions]
+    facts: dict[str, Cell] = {}
+    for repository, branch in sources:
+        with contextlib.suppress(git.GitError):  # the execution reports a source that does not exist
+            if is_from_api and not await _may_read_branch(view, repository):
+                continue
+            ref = branch or repositories.read_default_branch(repository)
+            [head] = await asyncio.to_thread(repositories.log, repository, f"refs/heads/{ref}", entries_max=1)
+            facts[f"{repository}, {ref}"] = _format_commit(head.commit, head.subject)
+    return facts
+
+
 async def _build_start_actions(view: View, name: str) -> list[Action]:
     if not await _is_allowed(view, "StartPipelineExecution", name):
         return []
-    start = functools.partial(view.call, "codepipeline", "StartPipelineExecution", name=name)
-    return [view.action("Run", lambda _: start(), about=name, confirm=f"Run {name} with its newest sources?")]
+
+    async def start(_text: str) -> Note:
+        response = await view.call("codepipeline", "StartPipelineExecution", name=name)
+        return await _report_status(view, name, response["pipelineExecutionId"], "has started.")
+
+    about = {"Pipeline": name, **await _describe_sources(view, name)}
+    return [view.action("Run", start, about=about, confirm=f"Run {name} with its newest sources?")]
 
 
-async def _build_stop_actions(view: View, name: str, execution: Any) -> list[Action]:
-    if execution["status"] != model.IN_PROGRESS or not await _is_allowed(view, "StopPipelineExecution", name):
+async def _build_stop_actions(view: View, name: str, summary: Any) -> list[Action]:
+    if summary["status"] != model.IN_PROGRESS or not await _is_allowed(view, "StopPipelineExecution", name):
         return []
-    parameters = {"pipelineName": name, "pipelineExecutionId": execution["pipelineExecutionId"], "abandon": True}
-
-    async def stop(reason: str) -> None:
-        await view.call("codepipeline", "StopPipelineExecution", **parameters, reason=reason)
-
-    question = f"Stop this execution of {name} now?"
-    return [
-        view.action("Stop", stop, about=execution["pipelineExecutionId"], confirm=question, prompt="Reason", tone="bad")
-    ]
-
-
-async def _build_stage_actions(view: View, name: str, state: Any, *, is_source: bool) -> list[Action]:
-    stage = state["stageName"]
-    latest = state.get("latestExecution")
-    actions = []
-    if latest is None or latest["status"] == model.IN_PROGRESS:
+    if (execution := await _find_execution(view, name, summary["pipelineExecutionId"])) is None:
         return []
+
+    async def stop(reason: str) -> Note:
+        parameters = {"pipelineName": name, "pipelineExecutionId": execution.id}
+        await view.call("codepipeline", "StopPipelineExecution", **parameters, abandon=True, reason=reason)
+        return await _report_status(view, name, execution.id, "was stopped.", "good")
+
+    question = "Stop this execution now? A running deployment is rolled back."
+    return [view.action("Stop", stop, about=_describe(execution), confirm=question, prompt="Reason", tone="bad")]
+
+
+async def _build_stage_actions(view: View, execution: Execution | None, stage: str, *, is_source: bool) -> list[Action]:
+    """Returns the buttons of a stage. `execution` is the last one that has entered it."""
+    if execution is None or (status := execution.stages.get(stage, model.StageRun()).status) == model.IN_PROGRESS:
+        return []
+    name = execution.pipeline
     call = functools.partial(view.call, "codepipeline", pipelineName=name, stageName=stage)
-    execution = latest["pipelineExecutionId"]
-    if latest["status"] in (model.FAILED, "Stopped") and await _is_allowed(view, "RetryStageExecution", name, stage):
-        retry = functools.partial(
-            call, "RetryStageExecution", pipelineExecutionId=execution, retryMode="FAILED_ACTIONS"
-        )
-        actions.append(view.action("Retry", lambda _: retry(), about=f"{execution} {stage}"))
+
+    async def retry(_text: str) -> Note:
+        await call("RetryStageExecution", pipelineExecutionId=execution.id, retryMode="FAILED_ACTIONS")
+        return await _report_status(view, name, execution.id, f"has started {stage} again.")
+
+    async def roll_back(target_id: str, _text: str) -> Note:
+        response = await call("RollbackStage", targetPipelineExecutionId=target_id)
+        return await _report_status(view, name, response["pipelineExecutionId"], f"has started to roll back {stage}.")
+
+    actions = []
+    about = {"Stage": stage, **_describe(execution)}
+    if status in (model.FAILED, "Stopped") and await _is_allowed(view, "RetryStageExecution", name, stage):
+        actions.append(view.action("Retry", retry, about=about, confirm="Run the stage's failed actions again?"))
     if is_source or not (
         await _is_allowed(view, "RollbackStage", name, stage)
         and await _is_allowed(view, "ListPipelineExecutions", name)
@@ -122,12 +207,32 @@ async def _build_stage_actions(view: View, name: str, state: Any, *, is_source: 
         return actions
     history = await client.read_history(view.process)
     if target := next(filter(history.rollback_filter(name, stage), history.iter_executions(name)), None):
-        roll_back = functools.partial(call, "RollbackStage", targetPipelineExecutionId=target.id)
-        subject = target.runs[0].summary.partition("\n")[0][:100] or target.id[:8]
-        question = f"Run {stage} of {name} again with the artifacts of “{subject}”?"
-        about = f"{stage} {execution} {target.id}"
-        actions.append(view.action("Roll back", lambda _: roll_back(), about=about, confirm=question))
+        about = {**about, "Returns to": [f"{name}/{target.number}", *_list_commits(target)]}
+        question = "Run the stage again with the artifacts of an earlier execution?"
+        actions.append(view.action("Roll back", functools.partial(roll_back, target.id), about=about, confirm=question))
     return actions
+
+
+async def _read_stage(view: View, name: str, state: Any) -> tuple[Execution | None, list[Cell]]:
+    """Returns the last execution that has entered a stage, and a text with its commits.
+
+    The text only counts the executions that wait behind it, because a second commit beside a button would mislead.
+    """
+    execution = await _find_execution(view, name, state.get("latestExecution", {}).get("pipelineExecutionId", ""))
+    cells = _list_commits(execution) if execution else []
+    if count := len(state.get("inboundExecutions", ())):
+        cells.append(Status(f"{count} more waiting behind it" if execution else f"{count} waiting", "warning"))
+    return execution, cells
+
+
+async def _describe_waiting(view: View, name: str, state: Any) -> list[Note]:
+    """Returns a note for each execution that waits in front of a stage."""
+    ids = [inbound["pipelineExecutionId"] for inbound in state.get("inboundExecutions", ())]
+    executions = filter(None, [await _find_execution(view, name, execution_id) for execution_id in ids])
+    return [
+        Note([f"{name}/{waiting.number} waits to enter {state['stageName']}, with", *_list_commits(waiting)], "warning")
+        for waiting in executions
+    ]
 
 
 def _format_subject(execution: Any) -> str:
@@ -167,21 +272,23 @@ async def _render(view: View) -> Page:
 
 async def _render_pipeline(view: View, name: str) -> Page:
     stages = []
+    notes = []
     for index, state in enumerate(await _fetch_stages(view, name)):
         steps = []
-        execution = state.get("latestExecution", {}).get("pipelineExecutionId", "")
+        execution, commits = await _read_stage(view, name, state)
         for action in state["actionStates"]:
             latest = action.get("latestExecution", {})
             title = action["actionName"]
             detail = await _render_detail(view, latest.get("actionExecutionId", ""), latest.get("summary", ""))
-            detail += await _build_approval_actions(view, name, state["stageName"], action)
+            detail += await _build_approval_actions(view, execution, latest.get("actionExecutionId", ""))
             steps.append(
-                Step(_link_pipeline(name, title, execution) if execution else title, _to_status(action), detail)
+                Step(_link_pipeline(name, title, execution.id) if execution else title, _to_status(action), detail)
             )
+        notes += await _describe_waiting(view, name, state)
         is_paused = not state["inboundTransitionState"]["enabled"]
-        actions = await _build_stage_actions(view, name, state, is_source=index == 0)
-        stages.append(Stage(state["stageName"] + " (paused)" * is_paused, _to_status(state), steps, actions))
-    page_blocks: list[Block] = [blocks.Stages("", stages)]
+        actions = await _build_stage_actions(view, execution, state["stageName"], is_source=index == 0)
+        stages.append(Stage(state["stageName"] + " (paused)" * is_paused, _to_status(state), steps, actions, commits))
+    page_blocks: list[Block] = [blocks.Stages("", stages), *notes]
     if await _is_allowed(view, "ListPipelineExecutions", name):
         response = await view.call("codepipeline", "ListPipelineExecutions", pipelineName=name, maxResults=25)
         rows: list[Sequence[Cell]] = [
@@ -214,10 +321,12 @@ async def _render_execution(view: View, name: str, execution: str) -> Page:
     description = (await call("GetPipelineExecution", pipelineExecutionId=execution))["pipelineExecution"]
     response = await call("ListActionExecutions", filter={"pipelineExecutionId": execution})
     runs = response["actionExecutionDetails"][::-1]
+    stored = await _find_execution(view, name, execution)
     steps: dict[str, dict[str, Step]] = {}
     for run in runs:
         result = run["output"]["executionResult"]
         detail = await _render_detail(view, run["actionExecutionId"], result.get("externalExecutionSummary", ""))
+        detail += await _build_approval_actions(view, stored, run["actionExecutionId"])
         step = Step(run["actionName"], blocks.status(run["status"]), detail)
         steps.setdefault(run["stageName"], {})[run["actionName"]] = step  # a retry replaces the earlier run
     stages = [
@@ -264,10 +373,12 @@ async def _list_notices(view: View) -> list[Sequence[Cell]]:
         for state in await _fetch_stages(view, name):
             for action in state["actionStates"]:
                 if (status := _to_status(action)).tone in ("warning", "bad", "busy"):
-                    execution = state["latestExecution"]["pipelineExecutionId"]
-                    action_link = _link_pipeline(name, f"{state['stageName']} / {action['actionName']}", execution)
-                    buttons = await _build_approval_actions(view, name, state["stageName"], action)
-                    rows.append((status, _link_pipeline(name, f"Pipeline {name}"), action_link, [*buttons]))
+                    execution, commits = await _read_stage(view, name, state)
+                    execution_id = state["latestExecution"]["pipelineExecutionId"]
+                    action_link = _link_pipeline(name, f"{state['stageName']} / {action['actionName']}", execution_id)
+                    run_id = action["latestExecution"]["actionExecutionId"]
+                    buttons = await _build_approval_actions(view, execution, run_id)
+                    rows.append((status, _link_pipeline(name, f"Pipeline {name}"), [action_link, *commits], [*buttons]))
     return rows
 
 

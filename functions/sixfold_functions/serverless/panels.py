@@ -136,21 +136,36 @@ async def _build_rollback_actions(view: View, catalog: Catalog, application: App
     number = None
     if release is not None and (release.is_rollback or release.reason):
         return []
+    about: dict[str, Cell] = {"Application": name, "Live now": _describe_version(catalog, name, alias.number)}
     if release is not None:
         question = f"End the running release of {name}, and undo it?"
+        about |= {"Ends": _describe_version(catalog, name, release.number), "Release": Code(release.id)}
     elif alias.canary is not None or alias.previous_numbers:
         number = alias.number if alias.canary else alias.previous_numbers[0]
         question = f"Roll {name} back to version {number}?"
+        about["Returns to"] = _describe_version(catalog, name, number)
     else:
         return []
 
-    async def roll_back(_text: str) -> str:
-        await client.start_rollback(await _open_call(view, name), name, number=number)
-        return f"The rollback of {name} has started."
+    async def roll_back(_text: str) -> Note:
+        started = await client.start_rollback(await _open_call(view, name), name, number=number)
 
-    about = release.id if release else f"{application.id} {alias.revision}"
+        async def read_ended() -> Release | None:
+            current = await client.read_release(view.process, started.id)
+            return current if current and current.finished_at_ms is not None else None
+
+        if (ended := await view.wait_for(read_ended)) is None:
+            return Note([f"The rollback of {name} has not ended yet.", _link_release(started)], "warning")
+        has_failed = ended.has_failed if ended.is_rollback else ended.state is ReleaseState.RELEASED
+        return Note(blocks.shorten(client.summarize(ended), _REASON_CHARS_MAX), "bad" if has_failed else "good")
+
     question += " The rows and events that the newer version has written remain."
     return [view.action("Roll back", roll_back, about=about, confirm=question, tone="bad")]
+
+
+def _describe_version(catalog: Catalog, application: str, number: int | None) -> Cell:
+    version = catalog.get_version(application, number) if number else None
+    return [_format_version(number), Code(version.code.digest[:10])] if version else "new code"
 
 
 async def _render(view: View) -> Page:

@@ -28,6 +28,7 @@ from sixfold_events import cloudevents
 
 MAPPING_TOPIC_PREFIX = "lambda."
 """Prefix of the dead-letter topics of event source mappings, whose functions no app declares."""
+_NUMBERS_MAX = 10
 
 app = typer.Typer(
     help="List, show, redrive and delete dead letters: records that functions could not handle.",
@@ -108,21 +109,19 @@ async def redrive(
     data["incomplete"] = result.incomplete
     text = f"dead letters sent back to {function}: {len(result.sent)}"
     if result.looping:
-        preview = ", ".join(map(str, result.looping[:10]))
         text += (
-            f"; {len(result.looping)} were skipped because they were redriven {redrives_max} times or more ({preview})"
+            f"; {len(result.looping)} were skipped because they were redriven {redrives_max} times or more"
+            + _format_numbers(result.looping)
         )
     if result.missing:
-        preview = ", ".join(map(str, result.missing[:10]))
         text += (
-            f"; {len(result.missing)} cannot be sent ({preview}): they were too large to store with their value, and "
-            f"the original record no longer exists; discard them with `sixfold dlq delete {function}`"
+            f"; {len(result.missing)} cannot be sent{_format_numbers(result.missing)}: they were too large to store with "
+            f"their value, and the original record no longer exists; discard them with `sixfold dlq delete {function}`"
         )
     if result.incomplete:
-        preview = ", ".join(map(str, result.incomplete[:10]))
         text += (
-            f"; {len(result.incomplete)} stay ({preview}): a repeatable batch is sent whole, and other letters of theirs "
-            "have expired, have failed too often, or lack their value"
+            f"; {len(result.incomplete)} stay{_format_numbers(result.incomplete)}: a repeatable batch is sent whole, and "
+            "other letters of theirs have expired, have failed too often, or lack their value"
             + ("" if include_all else "; for the last case, try --all")
         )
     if result.sent and not out_of_order:
@@ -141,7 +140,13 @@ async def delete(
     offsets = _select_offsets(function, numbers, include_all=include_all)
     async with _open_letters(ctx, function, offsets) as letters:
         dropped = await letters.drop(offsets)
-    return Result({"function": function, "dropped": dropped}, f"dead letters discarded: {len(dropped)}")
+    text = f"dead letters discarded: {len(dropped)}{_format_numbers(dropped)}"
+    return Result({"function": function, "dropped": dropped}, text)
+
+
+def _format_numbers(numbers: list[int]) -> str:
+    more = f", … {numbers[-1]}" if len(numbers) > _NUMBERS_MAX else ""
+    return f" ({', '.join(map(str, numbers[:_NUMBERS_MAX]))}{more})" if numbers else ""
 
 
 def _select_offsets(function: str, offsets: list[int] | None, *, include_all: bool) -> set[int] | None:

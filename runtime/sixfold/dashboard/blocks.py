@@ -80,14 +80,17 @@ class Code(_Tagged):
 
 
 class Action(_Tagged):
-    """A button on a dashboard page. Create it only with the method `View.action`."""
+    """A button on a dashboard page. Create it only with the method `View.action` or `View.bulk_action`."""
 
     id: str
     label: str
-    confirm: str = ""
+    about: dict[str, Cell]
+    confirm: str
     prompt: str = ""
     tone: Tone = ""
     text: str = ""
+    rows: Sequence[str] | None = None
+    """For a button of a table: the name of each row's object. It is empty if the button does not apply to the row."""
 
 
 type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None
@@ -225,6 +228,8 @@ class Stage(msgspec.Struct, omit_defaults=True):
     status: Status
     steps: Sequence[Step]
     actions: Sequence[Action] = ()
+    detail: Cell = None
+    """What the stage works on, such as a commit."""
 
 
 class Stages(_Tagged):

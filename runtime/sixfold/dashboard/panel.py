@@ -6,19 +6,22 @@ and the calls appear in the audit trail.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import hashlib
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Message
 
 from sixfold import capability
 from sixfold.catalog import Catalog
-from sixfold.dashboard.blocks import Action, Cell, Page, Tone
+from sixfold.dashboard.blocks import Action, Cell, Note, Page, Tone
 from sixfold.gateway.aws import account, protocols
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
@@ -29,8 +32,26 @@ from sixfold.gateway.routes import Authorizer, Tags, is_tls
 _CONTINUATION_FIELDS = ("nextToken", "NextToken", "NextMarker", "Marker")
 """The fields with which AWS APIs say that a list has another page."""
 
+TEXT_CHARS_MAX = 10_000
+"""Maximum length of the text that a person types for an action."""
+OUTCOME_WAIT_S = 15.0
+"""How long an action waits for its outcome. A worker may need five seconds to find a new retry topic."""
+_OUTCOME_POLL_S = 0.1
+
 ActionCallback = Callable[[str], Awaitable[object]]
-"""Carries out an action. It gets the text that the person typed, and may return a sentence for them."""
+"""Carries out an action. It gets the text that the person typed.
+
+It may return the outcome: a sentence if it has succeeded, or else a `Note` with another tone.
+"""
+
+
+class Click(msgspec.Struct):
+    """A confirmed dialog: the body of `POST api/pages/<panel>`."""
+
+    action: str
+    text: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    rows: frozenset[str] = frozenset()
+    """For a button of a table: the rows that the dialog listed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,7 +90,7 @@ class View:
         self.process = context.gateway.process
         self.principal = request.scope["principal"]
         self.query = query
-        self.offered: dict[str, ActionCallback] = {}
+        self.offered: dict[str, Callable[[Click], Awaitable[object]]] = {}
         """The actions on the page, by id. No others can be carried out."""
         self.omissions: set[str] = set()
         """Sentences about lists that are not complete. They are shown at the end of the page."""
@@ -87,22 +108,64 @@ class View:
         label: str,
         run: ActionCallback,
         *,
-        about: str,
+        about: str | Mapping[str, Cell],
         confirm: str = "",
         prompt: str = "",
         text: str = "",
         tone: Tone = "",
     ) -> Action:
-        """Returns a button with the text `label`. A click on it calls `run`.
+        """Returns a button with the text `label`. It opens a dialog, and calls `run` if the person confirms that.
 
-        `confirm` is the question of a confirmation dialog, and `prompt` labels a text field in that dialog, which
-        starts with `text`. `about` identifies exactly what the user sees and decides on, such as a commit. After a
-        click, the page is built again. `run` is called only if the new page still has a button with the same `label`
-        and `about`.
+        The dialog shows the question `confirm`, and `about`: the facts that identify all that `run` acts on, such as a
+        commit. The page is then built again, and `run` is called only if it still has a button with the same `label`
+        and `about`. So leave out facts that change by themselves. `prompt` labels a text field that starts with `text`.
         """
-        action_id = hashlib.sha256(f"{label}\0{about}".encode()).hexdigest()[:24]
-        self.offered[action_id] = run
-        return Action(action_id, label, confirm, prompt, tone, text)
+        facts: dict[str, Cell] = {"Object": about} if isinstance(about, str) else dict(about)
+        action_id = self._offer(label, facts, lambda click: run(click.text))
+        return Action(action_id, label, facts, confirm or f"{label}?", prompt, tone, text)
+
+    def bulk_action[T](
+        self,
+        label: str,
+        run: Callable[[list[T]], Awaitable[Note]],
+        rows: Sequence[tuple[str, T]],
+        *,
+        about: Mapping[str, Cell],
+        confirm: str,
+        tone: Tone = "",
+    ) -> Action:
+        """Returns a button for `Table.actions`. It acts on the rows that the table's filter leaves.
+
+        `rows` has a unique name and an object for each row of the table; an empty name excludes the row. The dialog
+        lists the names, and `run` gets the objects of those that the table still has, and no others.
+        """
+
+        async def on_click(click: Click) -> Note:
+            selected = [item for name, item in rows if name and name in click.rows]
+            if not selected:
+                raise Problem(409, "nothing was done, because the table has none of these rows; look at its new state")
+            outcome = await run(selected)
+            if gone := len(click.rows) - len(selected):
+                return Note([outcome.text, f"{gone:,} had already left the table."], outcome.tone)
+            return outcome
+
+        action_id = self._offer(label, about, on_click)
+        return Action(action_id, label, dict(about), confirm, tone=tone, rows=[name for name, _ in rows])
+
+    def _offer(self, label: str, about: Mapping[str, Cell], on_click: Callable[[Click], Awaitable[object]]) -> str:
+        """Returns the id of a new button. It is a digest of what the dialog shows, so it cannot mean anything else."""
+        action_id = hashlib.sha256(msgspec.json.encode((label, about))).hexdigest()[:24]
+        self.offered[action_id] = on_click
+        return action_id
+
+    async def wait_for[T](self, read_outcome: Callable[[], Awaitable[T | None]]) -> T | None:
+        """Calls `read_outcome` until it returns a result. Returns None if there is none within `OUTCOME_WAIT_S`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(OUTCOME_WAIT_S):
+                while (outcome := await read_outcome()) is None:
+                    await self.process.clock.sleep(_OUTCOME_POLL_S)
+                return outcome
+        return None
 
     async def call(self, name: str, operation: str, /, *, region: str = account.REGION, **parameters: Any) -> Any:
         """Calls an operation of the AWS service `name`, with parameters and a result as in boto3. Raises AwsError."""

@@ -18,7 +18,8 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import errors
-from sixfold.bus.base import TopicSpec
+from sixfold.bus import reader
+from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.catalog import load_functions
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.dashboard import blocks, lag, publishing, records, search, state, workflows
@@ -37,19 +38,21 @@ from sixfold.dashboard.blocks import (
     Time,
     link,
 )
+from sixfold.dashboard.letter_actions import LetterActions, format_error
 from sixfold.dashboard.panel import Panel, View, load_panels
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
+from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold.search.trace import FunctionInfo
 from sixfold.state import queries
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
 from sixfold.worker import dead_letters
-from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ORDER_NOTE, ListedDeadLetter, advise_skipped
+from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ListedDeadLetter
 from sixfold_events.types.system import FunctionReport
 
 FUNCTIONS_PER_S = 40
@@ -557,36 +560,6 @@ async def _show_dead_letters(view: View) -> Page:
     )
 
 
-def _build_actions(view: View, function: AnyFunction, numbers: Sequence[int], suffix: str = "") -> list[blocks.Action]:
-    """Returns the buttons "Redrive" and "Discard" for the dead letters of `function` that have these `numbers`."""
-
-    async def redrive(_text: str) -> str:
-        async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
-            result = await letters.redrive(numbers)
-        skipped = len(result.looping) + len(result.missing) + len(result.incomplete)
-        note = f" {skipped} failed too often or have lost their data; see `sixfold dlq redrive`." if skipped else ""
-        return f"Sent {len(result.sent)} back to {function.name}.{note} {ORDER_NOTE} It is then listed again."
-
-    async def discard(_text: str) -> str:
-        async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
-            return f"Discarded {len(await letters.drop(numbers))}."
-
-    about = f"{function.name} {numbers}"
-    description = f"{len(numbers)} dead letters" if len(numbers) > 1 else f"dead letter {numbers[0]}"
-    redrive_question = f"Send {description} back to {function.name}?" if suffix else ""
-    drop = f"Discard {description} of {function.name}? The function will not get them again."
-    return [
-        view.action(f"Redrive{suffix}", redrive, about=about, confirm=redrive_question, tone="good" if suffix else ""),
-        view.action(f"Discard{suffix}", discard, about=about, confirm=drop, tone="bad"),
-    ]
-
-
-def _format_error(listed: ListedDeadLetter, chars_max: int) -> str:
-    letter = listed.letter
-    error = blocks.shorten(f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}", chars_max)
-    return f"{error}; {advise_skipped(letter.function, letter.skipped, listed.number)}" if letter.skipped else error
-
-
 def _link_to_letter(function: AnyFunction, number: int) -> Link:
     return link(f"#{number}", "dead-letters", function=function.name, number=str(number))
 
@@ -595,7 +568,10 @@ async def _render_letters(view: View, function: AnyFunction) -> list[Block]:
     """Returns the counts of all dead letters by error, if there are several letters, and a list of the oldest."""
     store = (await view.process.resources.get(Inventory)).dead_letters
     groups = await store.group_by_error(function)
-    letters = await _build_letters_table(view, function, await store.list_pending(function))
+    pending = await store.list_pending(function)
+    letters = await _build_letters_table(view, function, pending, LetterActions(view, store, function))
+    if len(pending) == records.LETTERS_MAX < groups.count:
+        view.omissions.add(f"Only the oldest {len(pending):,} dead letters of a function are listed.")
     if groups.count <= 1:
         return [letters]
     rows = [
@@ -605,31 +581,38 @@ async def _render_letters(view: View, function: AnyFunction) -> list[Block]:
     return [Table(title, ("Count", "Error", "Oldest"), rows), letters]
 
 
-async def _build_letters_table(view: View, function: AnyFunction, pending: Sequence[ListedDeadLetter]) -> Table:
+async def _build_letters_table(
+    view: View, function: AnyFunction, pending: Sequence[ListedDeadLetter], actions: LetterActions
+) -> Table:
     rows: list[Sequence[Cell]] = [
         (
             _link_to_letter(function, listed.number),
             None if listed.letter.timestamp_ms < 0 else Time(listed.letter.timestamp_ms),
-            _format_error(listed, 300),
+            format_error(listed.letter, 300),
             records.format_data(await records.record_to_json(view.process, listed.letter.to_record())),
             records.format_headers(listed.letter.headers),
             listed.letter.attempts,
             records.link_to_trace(function.dead_letter_topic, 0, listed.number),
-            [*_build_actions(view, function, [listed.number])],
+            [*actions.build_for_letter(listed)],
         )
         for listed in pending
     ]
     columns = ("Number", "Published", "Error", "Data", "Headers", "Attempts", "Trace", "Actions")
-    suffix = " all" if len(pending) < records.LETTERS_MAX else f" the oldest {len(pending)}"
-    actions = _build_actions(view, function, [listed.number for listed in pending], suffix) if pending else []
-    return Table(f"Dead letters of {function.name}", columns, rows, "No dead letters.", actions)
+    return Table(
+        f"Dead letters of {function.name}", columns, rows, "No dead letters.", actions.build_for_table(pending)
+    )
 
 
 async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> Page:
-    listed = None
-    async with (await view.process.resources.get(Inventory)).dead_letters.open(function) as letters:
-        if number.isdecimal():
-            listed = await letters.find_waiting(int(number[:20]))
+    store = (await view.process.resources.get(Inventory)).dead_letters
+    bus = view.process.require_bus()
+    partition = TopicPartition(function.dead_letter_topic, 0)
+    offset = int(number[:18]) if number.isdecimal() else None
+    has_topic = bool(await bus.count_partitions([partition.topic]))
+    if offset is None or not has_topic or await reader.record_at(bus, partition, offset) is None:
+        raise Problem(404, f"{function.name} has no dead letter {number[:20]}; it never existed, or has expired")
+    async with store.open(function) as letters:
+        listed = await letters.find_waiting(offset)
     title = f"Dead letter {number[:20]}"
     trail = [link("Dead letters", "dead-letters"), _link_to_function(function.name)]
     if listed is None:
@@ -649,11 +632,11 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
         "Causes and effects": records.link_to_trace(function.dead_letter_topic, 0, listed.number),
     }
     page_blocks: list[Block] = [
-        Note(_format_error(listed, 2 * MESSAGE_CHARS_MAX), "bad"),
+        Note(format_error(letter, 2 * MESSAGE_CHARS_MAX), "bad"),
         DescriptionList("Event", facts),
     ]
     page_blocks.append(blocks.text("Stack trace", letter.error_stack, "log"))
-    return Page(title, page_blocks, trail=trail, actions=_build_actions(view, function, [listed.number]))
+    return Page(title, page_blocks, trail=trail, actions=LetterActions(view, store, function).build_for_letter(listed))
 
 
 async def _list_letter_notices(view: View) -> list[Sequence[Cell]]:

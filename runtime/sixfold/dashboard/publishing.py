@@ -32,8 +32,8 @@ async def build_actions(view: View, topic: str) -> list[Action]:
         view.action(
             f"Publish {event_type}",
             functools.partial(_publish, view, event_type),
-            about=topic,
-            confirm=f"Publish an event to {topic}? Its functions will handle it.",
+            about={"Topic": topic, "Type": event_type},
+            confirm="Publish this event? The topic's functions will handle it.",
             prompt="Data, as JSON",
             text=_format_sample(cls),
         )

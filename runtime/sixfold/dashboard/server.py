@@ -16,7 +16,7 @@ import secrets
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from starlette.requests import Request
@@ -27,7 +27,7 @@ from sixfold.auth import sigv4
 from sixfold.auth.credentials import Principal
 from sixfold.dashboard import panels, tokens
 from sixfold.dashboard.blocks import Note, Page
-from sixfold.dashboard.panel import Panel, View, load_panels
+from sixfold.dashboard.panel import TEXT_CHARS_MAX, Click, Panel, View, load_panels
 from sixfold.files import private_files
 from sixfold.gateway import auth, problems
 from sixfold.gateway.aws import account
@@ -45,8 +45,6 @@ REVOKED_PER_CALLER_MAX = 1000
 """Maximum number of one caller's used tickets that have not expired. The same limit applies to closed sessions."""
 PAGE_TIMEOUT_S = 30.0
 """Timeout for building a page."""
-TEXT_CHARS_MAX = 10_000
-"""Maximum length of the text that a person types for an action."""
 PEOPLE = ("operator", "user", "role", "federated")
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
@@ -75,13 +73,6 @@ class _File(NamedTuple):
 def _read(path: Path) -> _File:
     content = path.read_bytes()
     return _File(content, gzip.compress(content, 6, mtime=0), f'W/"{hashlib.sha256(content).hexdigest()[:16]}"')
-
-
-class _Click(msgspec.Struct):
-    """A user's click on a dashboard action, with optional text: the body of `POST api/pages/<panel>`."""
-
-    action: str
-    text: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
 
 
 class Dashboard:
@@ -121,6 +112,9 @@ class Dashboard:
         match request.method, request.path_params["path"].split("/"):
             case "POST", ["api", "session"]:
                 return await self._sign_in(request)
+            case "GET", ["api", "session"]:
+                await self._authenticate(request, "session")
+                return _build_json_response(await self._build_menu(View(self._context, request, {})))
             case "DELETE", ["api", "session"]:
                 self._revoke(request, (await self._authenticate(request, "session"))[0])
                 return Response(status_code=204)
@@ -154,8 +148,11 @@ class Dashboard:
             or not tokens.is_signed(token, credential[0])
             or credential[1].kind not in PEOPLE
         ):
+            cause = "the access key or its secret is not valid here"
+            if claims is not None and not claims.is_current(self._process.clock.now()):
+                cause = f"the {purpose} has expired, or the clocks differ"
             advice = "sign in again. If AWS_ACCESS_KEY_ID is for another system, use `sixfold dashboard --operator`"
-            raise Problem(401, f"the {purpose} has expired, or its access key is not valid here; {advice}")
+            raise Problem(401, f"{cause}; {advice}")
         if (self._revoked_dir / f"{_format_revocation_prefix(credential[1], purpose)}{claims.id}").exists():
             raise Problem(401, f"the {purpose} was used up; sign in again")
         request.scope["principal"] = credential[1]
@@ -213,13 +210,16 @@ class Dashboard:
         page.blocks = [*page.blocks, *(Note(omission) for omission in sorted(view.omissions))]
         return view, page
 
-    async def _watch(self, request: Request, name: str) -> Response:
-        view, page = await self._build(request, name)
+    async def _build_menu(self, view: View) -> dict[str, object]:
         offered = [
             panel for panel in self._panels.values() if panel.name == panels.OVERVIEW or await view.is_offered(panel)
         ]
         menu = [{"panel": panel.name, "text": panel.title, "group": panel.group} for panel in offered]
-        first = b"data: %b\n\n" % msgspec.json.encode({"user": _describe_caller(view), "menu": menu})
+        return {"user": _describe_caller(view), "menu": menu}
+
+    async def _watch(self, request: Request, name: str) -> Response:
+        view, page = await self._build(request, name)
+        first = b"data: %b\n\n" % msgspec.json.encode(await self._build_menu(view))
         caller = _format_caller_key(view.principal)
 
         async def stream_events() -> AsyncIterator[bytes]:
@@ -268,15 +268,17 @@ class Dashboard:
     async def _act(self, request: Request, name: str) -> Response:
         await self._authenticate(request, "session")
         try:
-            click = msgspec.json.decode(await request.body(), type=_Click)
+            click = msgspec.json.decode(await request.body(), type=Click)
         except (msgspec.DecodeError, UnicodeError) as error:
             expected = f'JSON like {{"action": "ID"}}, with a text of at most {TEXT_CHARS_MAX:,} characters'
             raise Problem(400, f"expected {expected}: {error}") from None
         view, _ = await self._build(request, name)
         if click.action not in view.offered:
             raise Problem(409, "nothing was done, because the page no longer offers this; look at its new state")
-        result = await view.offered[click.action](click.text)
-        return _build_json_response({"message": result if isinstance(result, str) else ""})
+        outcome = await view.offered[click.action](click)
+        if not isinstance(outcome, Note):
+            outcome = Note(outcome if isinstance(outcome, str) else "", "good")
+        return _build_json_response({"message": outcome.text, "tone": outcome.tone})
 
 
 def _describe_caller(view: View) -> str:

@@ -14,7 +14,7 @@ from sixfold.dashboard.blocks import Bar, Block, Cell, Link, Note, Page, Status,
 from sixfold.dashboard.panel import Panel, View
 from sixfold.dashboard.time_axis import TimeAxis
 from sixfold.workflows import client, store, timeline
-from sixfold.workflows.failures import OperatorRequiredError
+from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError
 from sixfold.workflows.store import RunInfo
 from sixfold.workflows.timeline import Span
 
@@ -106,37 +106,54 @@ async def _show_runs(view: View, workflow: client.WorkflowClient) -> Page:
         )
         for info in runs[:RUNS_MAX]
     ]
+    actions = [_build_resume_action(view, workflow, runs[:RUNS_MAX])]
     page_blocks: list[Block] = [
         blocks.Search(link("Find", NAME, name=name, status=chosen), [blocks.Field("Id or prefix", "prefix", prefix)]),
-        Table("", ("Run", "Status", "Started", "Duration", "Detail"), rows, "No such runs."),
+        Table("", ("Run", "Status", "Started", "Duration", "Detail"), rows, "No such runs.", actions),
     ]
     if len(runs) > RUNS_MAX:
         last_id = runs[RUNS_MAX - 1].id
         page_blocks.append(Note(link("Next page", NAME, name=name, status=chosen, prefix=prefix, after=last_id)))
     tabs = [link(word.capitalize() or "All", NAME, name=name, status=word) for word in ("", *_STATUSES)]
     is_slow = view.process.clock.monotonic() - started_s > 0.5  # a rare status takes a scan of all runs
-    actions = [_build_resume_action(view, workflow)] if status == "failed" else []
     trail = [link("Workflows", NAME)]
-    return Page(name, page_blocks, trail=trail, tabs=tabs, actions=actions, refresh_s=None if is_slow else 2.0)
+    return Page(name, page_blocks, trail=trail, tabs=tabs, refresh_s=None if is_slow else 2.0)
 
 
-def _build_resume_action(view: View, workflow: client.WorkflowClient) -> blocks.Action:
-    async def on_click(text: str) -> str:
-        times_ms = [times.parse_time(part.strip()) for part in text.split(" to ", 1)]
-        problems = [problem async for _, problem in client.resume_failed_runs(workflow, *times_ms)]
-        rejections = list(filter(None, problems))
-        summary = f"{len(problems) - len(rejections):,} of {len(problems):,} failed runs continue."
-        return f"{summary} For example, {rejections[0]}." if rejections else summary
+def _build_resume_action(view: View, workflow: client.WorkflowClient, runs: Sequence[RunInfo]) -> blocks.Action:
+    async def resume(run_ids: list[str]) -> Note:
+        controls = [client.RunControl(workflow, run_id) for run_id in run_ids]
+        outcomes = await asyncio.gather(*(_send(view, control, control.resume, "completed") for control in controls))
+        problems = [outcome for outcome in outcomes if outcome.tone in ("warning", "bad")]
+        summary = f"{len(outcomes) - len(problems):,} of {len(outcomes):,} failed runs continue."
+        return Note([summary, problems[0].text], problems[0].tone) if problems else Note(summary, "busy")
 
-    return view.action(
-        "Resume failed runs",
-        on_click,
-        about=workflow.name,
-        confirm="Continue all runs that have failed in a period from their failed steps?",
-        prompt="Since, or FROM to UNTIL: a time with a zone, or 2h for two hours ago",
-        text="1h",
-        tone="good",
-    )
+    rows = [
+        (f"{info.id}, failed at {times.format_time(info.ended_ms)}" if info.status == "failed" else "", info.id)
+        for info in runs
+    ]
+    question = "Continue these runs from their failed steps?"
+    return view.bulk_action("Resume listed", resume, rows, about={"Workflow": workflow.name}, confirm=question)
+
+
+async def _send(
+    view: View, control: client.RunControl, send: Callable[[], Awaitable[bool]], wanted: store.Status
+) -> Note:
+    """Sends a request to a run, and returns what the run does afterwards. It has succeeded with the status `wanted`."""
+    name = f"The run {blocks.shorten(control.id)}"
+    try:
+        if not await send():
+            return Note(f"{name} has changed meanwhile, so nothing was done.", "bad")
+    except (RunNotResumableError, client.RunNotFoundError) as error:
+        return Note(f"Nothing was done: {error}.", "bad")
+    info = await view.wait_for(control.describe)
+    if info is None:
+        return Note(f"{name} gets the request when a worker runs. None has handled it yet.", "warning")
+    summary = blocks.shorten(timeline.format_summary(info))
+    text = f"{name} is now {info.status}{summary and ': '}{summary}."
+    if info.status == wanted:
+        return Note(text, "good")
+    return Note(text, "busy" if info.status == "running" else "bad")
 
 
 async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) -> Page:
@@ -168,18 +185,24 @@ async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) ->
         page_blocks.insert(
             0, Note(f"It {summary}." if info.status == "running" else summary, _TONES.get(info.status, ""))
         )
-    about = f"{workflow.name} {run_id} {info.start_offset} {info.started_ms}"
-    actions = _build_actions(view, control, info, about=about)
+    actions = _build_actions(view, workflow.name, control, info)
     refresh_s = None if info.has_ended else _compute_refresh_s(len(run.entries))
     return Page(blocks.shorten(run_id), page_blocks, _to_status(info.status), trail, (), actions, refresh_s)
 
 
-def _build_actions(view: View, control: client.RunControl, info: RunInfo, about: str) -> list[blocks.Action]:
-    def offer(label: str, send: Callable[[], Awaitable[bool]], confirm: str, tone: Tone) -> blocks.Action:
-        async def on_click(_text: str) -> str:
-            return "The request is stored for the worker." if await send() else "The run has changed meanwhile."
+def _build_actions(view: View, workflow: str, control: client.RunControl, info: RunInfo) -> list[blocks.Action]:
+    about: dict[str, Cell] = {
+        "Workflow": workflow,
+        "Run": info.id,
+        "Status": _to_status(info.status),
+        "Started": Time(info.started_ms),
+        "Ended": Time(info.ended_ms) if info.has_ended else None,
+        "Trace": blocks.Code(info.correlation_id),
+    }
 
-        return view.action(label, on_click, about=about, confirm=confirm, tone=tone)
+    def offer(label: str, send: Callable[[], Awaitable[bool]], confirm: str, tone: Tone) -> blocks.Action:
+        wanted: store.Status = "completed" if label == "Resume" else "cancelled"
+        return view.action(label, lambda _: _send(view, control, send, wanted), about=about, confirm=confirm, tone=tone)
 
     if info.status == "failed":
         return [
@@ -189,11 +212,8 @@ def _build_actions(view: View, control: client.RunControl, info: RunInfo, about:
     if info.has_ended:
         return []
     needs_operator = info.failure is not None and info.failure.type == OperatorRequiredError.__name__
-    actions = (
-        [offer("Resume", control.resume, "Run the step again?" * needs_operator, "good")]
-        if info.status == "stuck"
-        else []
-    )
+    question = "Run the step again?" if needs_operator else "Let this run try again?"
+    actions = [offer("Resume", control.resume, question, "good")] if info.status == "stuck" else []
     return [
         *actions,
         offer("Cancel run", control.cancel, "Cancel this run? Its code can undo its steps.", "bad"),

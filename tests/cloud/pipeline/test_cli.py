@@ -127,6 +127,18 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
 
 
 @pytest.mark.slow
+def test_approve_needs_the_number_of_an_execution_that_is_not_the_newest(sixfold: Sixfold, tmp_path: Path) -> None:
+    gate = "version: 1\nstages: [{name: release, actions: [{name: gate, category: Approval}]}]"
+    commit = push(sixfold, tmp_path, "gated", gate)
+    eventually_sync(lambda: "approve" in sixfold.run("pipeline", "show", "gated").stdout, "the approval is requested")
+    sixfold.run_ok("pipeline", "run", "gated", "--no-wait")
+    for options in ((), ("--reject",)):
+        error = normalize_spaces(sixfold.run_failing("pipeline", "approve", "gated", *options, code=2))
+        assert (f"gated/1 ({commit[:12]}" in error, "gated/2" in error) == (True, True)
+    assert sixfold.json("pipeline", "approve", "gated/1")["status"] == "Succeeded"
+
+
+@pytest.mark.slow
 def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold: Sixfold, tmp_path: Path) -> None:
     passing = RELEASE.replace("matrix: {N: [1, 2]}, ", "").replace("reports: [report.xml], ", "")
     push(sixfold, tmp_path, "site", passing, "-o", "ci.skip")

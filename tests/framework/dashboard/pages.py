@@ -46,14 +46,20 @@ async def fetch_page(system: System, page: str, token: str) -> Any:
         return content or response.status_code
 
 
+def _iter_actions(value: Any) -> Iterator[Any]:
+    if isinstance(value, dict) and value.get("kind") == "action":
+        yield value
+    elif isinstance(value, dict | list):
+        for child in value.values() if isinstance(value, dict) else value:
+            yield from _iter_actions(child)
+
+
 def find_actions(page: Any) -> dict[str, str]:
     """The ids of a page's buttons by their label."""
+    return {action["label"]: action["id"] for action in _iter_actions(page)}
 
-    def find(value: Any) -> Iterator[tuple[str, str]]:
-        if isinstance(value, dict) and value.get("kind") == "action":
-            yield value["label"], value["id"]
-        elif isinstance(value, dict | list):
-            for child in value.values() if isinstance(value, dict) else value:
-                yield from find(child)
 
-    return dict(find(page))
+def build_bulk_click(page: Any, label: str) -> dict[str, Any]:
+    """The request of a table's button, without a filter."""
+    [action] = (action for action in _iter_actions(page) if action["label"] == label)
+    return {"action": action["id"], "rows": [name for name in action["rows"] if name]}

@@ -318,7 +318,7 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
     scene = visit.scene
     browser = visit.browser
     (scene.tree.data_dir / shop.FIXED_MARKER).touch()
-    await visit.frequent("Dead letters", ("Redrive", "120000"), shows="Sent 1 back to charge")
+    await visit.frequent("Dead letters", ("Redrive", "120000"), "Redrive", shows="charge has handled 1 of 1")
     await visit.task("Topics", "order.shipped", shows="o-2001")
 
     first = await scene.checkout.git("rev-parse", "HEAD~")
@@ -328,7 +328,7 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
     await browser.run(f"document.querySelector('#cancel').click(), {approve}.click()")  # before the event `close`
     await browser.wait_until("window.hasClosed")
     await browser.click("Approve")
-    await browser.wait_for_text("Approve: done")
+    await browser.wait_for_text("was approved")
     await visit.task("Pipelines", shows="deploy: Succeeded")
 
     await browser.show_as(1280, 800, "dark")
@@ -336,10 +336,10 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
     await browser.show_as(1280, 800)
     await visit.frequent("#1 Log each request", "Merge", "Merge", shows="merged")
     await visit.task("Pipelines", "web", shows="Waits for approval", picture="pipeline")
-    await visit.frequent("Approve", "Approve", shows="Approve: done")
+    await visit.frequent("Approve", "Approve", shows="was approved")
     await visit.task("Pipelines", shows="review: Succeeded")
 
-    await visit.frequent("Deployments", "Roll back", "Roll back", shows="Roll back: done")
+    await visit.frequent("Deployments", "Roll back", "Roll back", shows="Deployments")
     await browser.wait_until("document.body.innerText.split('3 succeeded').length === 4")
     assert [
         path.read_text().strip()
@@ -348,13 +348,14 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
 
     await visit.task("Pipelines", "Run", "Run", shows="review: Waits for approval")
     await visit.task("Pipelines", "web", "Stop", "Stop", shows="Stopped")
-    await visit.task("Pipelines", "web", "Retry", shows="Waits for approval")
-    await visit.task("Reject", "Reject", shows="Reject: done")
+    await visit.task("Pipelines", "web", "Retry", "Retry", shows="Waits for approval")
+    await visit.task("Reject", "Reject", shows="was rejected")
     await visit.task("Pipelines", shows="review: Failed")
     await scene.sixfold("stop", "deploy.agent.i-3")  # the deployment waits for it
-    await visit.task("Pipelines", "web", ("Roll back", "Deployment"), "Roll back", shows="Roll back: done")
+    await visit.task("Pipelines", "web", ("Roll back", "Deployment"), "Roll back", shows="has started to roll back")
     await visit.task("Deployment to web-service/production", shows="ValidateService", picture="deployment")
-    await visit.task("Stop", "Stop", shows="Stop: done")
+    await visit.task("Stop", "Stop", shows="Needs attention")
+    await browser.wait_until("/Stopped|not ended yet/.test(document.querySelector('#toast').innerText)")
     await scene.sixfold("start", "deploy.agent.i-3")
     await visit.task("Deployments", shows="Stopped")
 
@@ -364,6 +365,9 @@ async def test_the_form_signs_in_without_sending_the_secret(visit: Visit) -> Non
     secret = credentials.read_token(visit.scene.tree.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     await browser.click("Sign out")
     await browser.wait_for_text("Gateways on other machines accept a copy of the session")
+    await browser.run("Object.assign(document.forms[0].key, {value: 'bootstrap'}).form.secret.value = 'wrong'")
+    await browser.click("Sign in")
+    await browser.wait_for_text("the access key or its secret is not valid here")
     await browser.run(
         f"Object.assign(document.forms[0].key, {{value: 'bootstrap'}}).form.secret.value = {json.dumps(secret)}"
     )

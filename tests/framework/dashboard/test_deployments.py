@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pytest
 from tests.cloud.kms.local_system import run_kms
 from tests.framework.dashboard.pages import fetch_page, find_actions, send, sign_token
 from tests.support import buses
 
+from sixfold.dashboard import panel
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentSignalled
 from sixfold_functions.deploy import catalog, client
@@ -27,7 +29,8 @@ RUNNING: list[tuple[str, dict[str, Any], dict[str, tuple[str, bool | None]]]] = 
 """The status of a deployment, its other fields, and the signal and `rollback` that each of its buttons sends."""
 
 
-async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> None:
+async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(panel, "OUTCOME_WAIT_S", 0.0)  # these deployments never change
     async with run_kms(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as system:
         operator = sign_token(system)
         publisher = Publisher(system.process.require_bus(), source="/test")

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 from tests.cloud.kms.local_system import run_kms
 from tests.framework.dashboard import shop
-from tests.framework.dashboard.pages import fetch_page, find_actions, send, sign_token
+from tests.framework.dashboard.pages import build_bulk_click, fetch_page, find_actions, send, sign_token
 from tests.support import buses, naming
 from tests.support.records import create_topic
 from tests.support.system import run_workers
@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 from sixfold import Context, Event, PermanentError, Publisher, Retry, TimeOrder, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
-from sixfold.dashboard import panels, records
+from sixfold.dashboard import panel, panels, records
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
@@ -39,8 +39,9 @@ async def count(value: bytes, ctx: Context) -> None:
 @pytest.mark.slow
 @pytest.mark.integrity
 async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
-    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(panel, "OUTCOME_WAIT_S", 90.0)
     topic = await create_topic(bus, names("visits"))
     name = names("count")
     declared = function(
@@ -70,12 +71,12 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
         page = f"functions?name={name}&tab=dead-letters"
         click = {"action": find_actions(await wait_for_page(page, "not this one"))["Redrive"]}
         responses = await asyncio.gather(*(send(system, "POST", f"pages/{page}", operator, click) for _ in range(3)))
-        assert sum("Sent 1 back" in response.text for response in responses) == 1, [
+        assert sum("1 returned" in response.text for response in responses) == 1, [
             response.text for response in responses
         ]
         await eventually(lambda: system.records(f"{name}.retry"), "it is sent again")
         assert len(await system.records(f"{name}.retry")) == 1
-        discard = {"action": find_actions(await wait_for_page(page, "#1"))["Discard all"]}
+        discard = build_bulk_click(await wait_for_page(page, "not this one"), "Discard listed")
         (await send(system, "POST", f"pages/{page}", operator, discard)).raise_for_status()
         await wait_for_page(page, "'rows': []")
 
@@ -174,8 +175,9 @@ async def test_all_dead_letters_are_counted_and_grouped(tmp_path: Path, monkeypa
             assert await shows("dead-letters", "[3, 'PermanentError: shop … is unknown'")
             assert await shows("dead-letters", "[1, 'PermanentError: no shop'")
             assert await shows("dead-letters?function=reject&number=3", "Stack trace")
-            actions = find_actions(await fetch_page(system, "dead-letters", token))
-            await send(system, "POST", "pages/dead-letters", token, {"action": actions["Discard the oldest 2"]})
+            assert await shows("dead-letters", "Only the oldest 2 dead letters")
+            click = build_bulk_click(await fetch_page(system, "dead-letters", token), "Discard listed")
+            await send(system, "POST", "pages/dead-letters", token, click)
             assert await shows("overview", "2 could not be handled")
 
 

@@ -16,6 +16,7 @@ from tests.support import buses
 
 from sixfold.bus import Record, TopicSpec
 from sixfold.clock import now_ms
+from sixfold.dashboard import panel
 from sixfold.worker import dead_letters
 from sixfold.worker.settings import WorkerSettings
 from sixfold_functions.serverless import catalog, changes, client, model
@@ -28,8 +29,9 @@ HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-async def system(tmp_path: Path) -> AsyncIterator[System]:
+async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[System]:
     """Version 2 of `shop` is live, and version 3 is its canary in partition 4."""
+    monkeypatch.setattr(panel, "OUTCOME_WAIT_S", 0.0)  # no host ends a release
     async with run_kms(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as running:
         await running.create_issuer()
         await running.process.require_bus().create_topics([TopicSpec(name="order.placed", partitions=6)])
@@ -175,8 +177,16 @@ async def test_a_browser_draws_the_canary_and_rolls_it_back(system: System, tmp_
         await browser.wait_for_text("12 open runs")
         await browser.click("Roll back")
         await browser.wait_for_text("End the running release of shop")
-        await browser.run("document.querySelector('#confirm').click()")
-        await browser.wait_for_text("requested a rollback")
-    release = await client.read_release(system.process, "r-3")
-    assert release is not None
-    assert release.decision == "abort"
+        assert "version 3" in await browser.run("document.querySelector('#about').innerText")
+        first = (await STORE.read(system.process))[RELEASES]["r-3"]
+        ended = replace(first, state=ReleaseState.ROLLED_BACK, finished_at_ms=1)
+        second = replace(first, id="r-4", started_at_ms=first.started_at_ms + 1)
+        await STORE.write(system.process, RELEASES.put("r-3", ended), RELEASES.put("r-4", second))
+        await browser.click("Roll back")
+        await browser.wait_for_text("nothing was done")
+        assert (await STORE.read(system.process))[RELEASES]["r-4"].decision == ""
+        for text in ("shop", "Roll back", "Roll back"):
+            await browser.click(text)
+        await browser.wait_for_text("The rollback of shop has not ended yet")
+    releases = [await client.read_release(system.process, name) for name in ("r-3", "r-4")]
+    assert [release and release.decision for release in releases] == ["", "abort"]

@@ -11,14 +11,14 @@ import pytest
 import pytest_asyncio
 from tests.cloud.kms.local_system import System, run_kms
 from tests.conftest import missing
-from tests.framework.dashboard.pages import fetch_page, find_actions, send, sign_token
+from tests.framework.dashboard.pages import build_bulk_click, fetch_page, find_actions, send, sign_token
 from tests.support import browser as browsers
 from tests.support import buses
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.travel_app import DAY_S, TourWanted, TripApproved, TripWanted, tour, travel
 
 from sixfold.clock import SystemClock
-from sixfold.dashboard import workflows
+from sixfold.dashboard import panel, workflows
 from sixfold.testing import Harness
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -57,7 +57,8 @@ async def test_pages_of_a_timeline_have_each_row_once(system: System) -> None:
     assert keys == list(range(STOPS + 2))
 
 
-async def test_buttons_reach_the_run(system: System) -> None:
+async def test_buttons_reach_the_run(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(panel, "OUTCOME_WAIT_S", 0.0)  # no worker runs
     operator = sign_token(system)
 
     async def fetch(run_id: str) -> Any:
@@ -71,11 +72,9 @@ async def test_buttons_reach_the_run(system: System) -> None:
     (await send(system, "POST", "pages/workflows?name=travel&run=waiting", operator, click)).raise_for_status()
     assert list(find_actions(await fetch("lost"))) == ["Resume", "Terminate"]
     failed = "workflows?name=travel&status=failed"
-    action = find_actions(await fetch_page(system, failed, operator))["Resume failed runs"]
-    for period, text in (("1h", "0 of 0"), ("4d to 2d", "1 of 1 failed runs continue"), ("soon", "is not a time")):
-        assert (
-            text in (await send(system, "POST", f"pages/{failed}", operator, {"action": action, "text": period})).text
-        )
+    resume = build_bulk_click(await fetch_page(system, failed, operator), "Resume listed")
+    outcome = (await send(system, "POST", f"pages/{failed}", operator, resume)).json()
+    assert (outcome["tone"], "when a worker runs" in outcome["message"][1]) == ("warning", True)
     async with Harness(travel, data_dir=system.data_dir, clock=SystemClock()) as harness:
         await harness.until_idle()
         kinds = [entry.kind for entry in await harness.client.get_run(travel, "lost").history()]

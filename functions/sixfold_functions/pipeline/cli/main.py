@@ -381,6 +381,11 @@ def _identify(execution: Execution) -> dict[str, str]:
     return {"pipelineName": execution.pipeline, "pipelineExecutionId": execution.id}
 
 
+def _format_with_commit(execution: Execution) -> str:
+    origin = execution.origin
+    return view.format_name(execution) + (f" ({origin.commit[:12]} {origin.message[:100]!r})" if origin else "")
+
+
 @command(app)
 async def approve(
     process: Process,
@@ -414,6 +419,12 @@ async def approve(
     ]
     if len(choices) > 1:
         raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
+    newest = next(candidate for candidate in candidates if candidate.series == target.series)
+    if newest.id != target.id:  # `pipeline show` has shown the newest
+        raise errors.UsageError(
+            f"{_format_with_commit(target)} waits for the approval, but {_format_with_commit(newest)} is newer. "
+            f"To decide on the older one, write {view.format_name(target)} in place of {execution}"
+        )
     approval = list_open_approvals(target)[0]
     status = "Rejected" if reject else "Approved"
     await call_api(

@@ -1,6 +1,6 @@
 // Signs in, follows the page that the address names, and sends clicks to the gateway.
 
-import { BLOCKS, cell, tabs } from "./blocks.js";
+import { BLOCKS, buttonText, cell, descriptions, tabs } from "./blocks.js";
 import { address, html, patch } from "./dom.js";
 import { prepareImages } from "./files.js";
 import { prepare } from "./pictures.js";
@@ -155,6 +155,8 @@ async function watch({ isNew = false } = {}) {
         const note = { kind: "note", text: await problem(response), tone: "bad" };
         const title = { 403: "Not allowed", 404: "Not found" }[response.status] ?? "Not available";
         show({ title, trail: [{ kind: "link", text: "Overview", panel: "overview" }], refresh_s: null }, [note]);
+        const session = await request("session", { signal }); // a page that is shown brings the menu itself
+        if (session.ok) drawMenu(await session.json());
         if (response.status < 500) return;
       } else {
         for await (const event of events(response)) {
@@ -191,21 +193,24 @@ function open() {
 // Actions.
 
 let toastTimer;
-function toast(text, tone) {
+function toast(content, tone, stays = ["warning", "bad"].includes(tone)) {
   clearTimeout(toastTimer);
-  Object.assign(one("#toast"), { textContent: text, className: tone });
-  if (tone !== "bad") toastTimer = setTimeout(() => one("#toast").replaceChildren(), TOAST_MS);
+  Object.assign(one("#toast"), { className: tone }).replaceChildren(cell(content));
+  if (!stays) toastTimer = setTimeout(() => one("#toast").replaceChildren(), TOAST_MS);
 }
 
 /** Resolves to the typed text, or to null if the person cancels. `rejection` says why `text` was not accepted. */
-function confirmed(button, text = button.dataset.text ?? "", rejection = "") {
-  const { confirm, prompt } = button.dataset, field = one("dialog textarea");
+function confirmed(action, text = action.text ?? "", rejection = "") {
+  const { confirm, prompt, about, rows, tone } = action, field = one("dialog textarea");
   [one("#question").textContent, one("dialog label span").textContent, one("dialog label").hidden] = [confirm, prompt ?? "", !prompt];
-  Object.assign(field, { value: text, rows: Math.min(Math.max(text.split("\n").length, 3), 16), spellcheck: !button.dataset.text });
+  const list = rows ? html("ul", { tabindex: 0, "aria-label": "Rows" }, rows.map((name) => html("li", {}, name))) : "";
+  one("#about").replaceChildren(descriptions(about), list);
+  Object.assign(field, { value: text, rows: Math.min(Math.max(text.split("\n").length, 3), 16), spellcheck: !action.text });
   Object.assign(one("dialog .note"), { textContent: rejection, hidden: !rejection });
-  Object.assign(one("#confirm"), { textContent: button.textContent, className: button.className || "good" });
+  Object.assign(one("#confirm"), { textContent: buttonText(action), className: tone ?? "good" });
   dialog.returnValue = "";
   dialog.showModal();
+  (prompt ? field : one("#cancel")).focus();
   return new Promise((resolve) => {
     // The event of the previous dialog can arrive after this one has opened.
     dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "confirm" ? field.value : null);
@@ -213,20 +218,23 @@ function confirmed(button, text = button.dataset.text ?? "", rejection = "") {
 }
 
 const running = new Set();
-async function act(button, draft, rejection) {
-  const { action, confirm, prompt } = button.dataset, label = button.textContent, path = pagePath();
-  const text = confirm ? await confirmed(button, draft, rejection) : "";
-  if (text === null || running.has(action)) return;
-  running.add(action);
-  toast(`${label} …`, "busy");
-  const response = await request(path, { method: "POST", body: JSON.stringify({ action, text }) }).catch(() => null);
-  running.delete(action);
+/** `action` is a copy from the moment of the click. So the request has what the dialog showed, however the page changes. */
+async function act(action, draft, rejection) {
+  const { id, label, prompt, rows } = action, path = pagePath();
+  const text = await confirmed(action, draft, rejection), body = JSON.stringify({ action: id, text, rows });
+  if (text === null || running.has(body)) return;
+  running.add(body);
+  toast(`${label} …`, "busy", true);
+  const response = await request(path, { method: "POST", body }).catch(() => null);
+  running.delete(body);
   if (prompt && [400, 413, 422].includes(response?.status) && path === pagePath()) { // the person can correct the text
     one("#toast").replaceChildren();
-    return act(button, text, await problem(response));
+    return act(action, text, await problem(response));
   }
-  if (response?.ok) toast((await response.json()).message || `${label}: done.`, "good");
-  else toast(response ? `${label}: ${await problem(response)}` : `${label}: no response came, so it may or may not be done.`, "bad");
+  if (response?.ok) {
+    const { message, tone } = await response.json();
+    toast(message || `${label}: done.`, tone);
+  } else toast(response ? `${label}: ${await problem(response)}` : `${label}: no response came, so it may or may not be done.`, "bad");
   if (sessionStorage.token) watch({ isNew: main.ariaBusy === "true" });
 }
 
@@ -275,12 +283,12 @@ document.addEventListener("click", ({ target, detail }) => {
   const button = target.closest("button"), data = button?.dataset ?? {};
   if (!target.closest(".menu summary, .menu input")) one(".menu[open]")?.removeAttribute("open");
   if (data.action && detail > 1) return; // the second half of a double click could hit the row that has moved up
-  if (data.action) act(button);
+  if (data.action) act(JSON.parse(data.action));
   else if (data.sort) choose(button, (old) => ({ sort: +data.sort, descending: old.sort === +data.sort && !old.descending }));
   else if ("all" in data) choose(button, () => ({ all: true }));
   else if ("copy" in data) copy(button.previousSibling);
   else if (target.matches(".source .at")) linkLine(target.parentNode);
-  else if (target.id === "toast") target.replaceChildren();
+  else if (target.closest("#toast")) one("#toast").replaceChildren();
   else BUTTONS[button?.id]?.(button);
 });
 document.addEventListener("input", ({ target }) => target.type === "search" && choose(target, () => ({ filter: target.value })));

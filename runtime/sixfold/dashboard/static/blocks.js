@@ -37,6 +37,8 @@ function indented(text) {
   });
 }
 
+export const buttonText = ({ label, rows }) => (rows ? `${label} (${number(rows.length)})` : label);
+
 const CELLS = {
   link: (link) => html("a", { href: address(link) }, link.text || "(empty)"),
   status: ({ text, tone }) => html("span", { class: `status ${tone ?? ""}` }, text),
@@ -49,8 +51,8 @@ const CELLS = {
           html("summary", {}, summary ?? html("code", {}, `${text.slice(0, FOLDED_CHARS)}…`)), html("pre", {}, indented(text)))
       : text && html("code", {}, text),
   // With its key, a button is replaced if its meaning changes. So a key press cannot hit another one.
-  action: ({ id, label, confirm, prompt, tone, text }) =>
-    html("button", { class: tone, "data-key": id, "data-action": id, "data-confirm": confirm, "data-prompt": prompt, "data-text": text }, label),
+  action: (action) =>
+    html("button", { class: action.tone, "data-key": action.id, "data-action": JSON.stringify(action) }, buttonText(action)),
 };
 
 export function cell(value, folds = false) {
@@ -85,6 +87,10 @@ function table({ title, columns, rows, empty = "None.", actions = [] }, { filter
   if (!rows.length) return card(title, false, html("p", { class: "empty" }, empty));
   const words = filter.toLowerCase();
   const matches = words ? rows.filter((row) => plain(row).toLowerCase().includes(words)) : [...rows];
+  const matched = new Set(matches);
+  const buttons = actions
+    .map((action) => ({ ...action, rows: action.rows?.filter((name, at) => name && matched.has(rows[at])) }))
+    .filter((action) => action.rows?.length !== 0);
   if (sort !== undefined) {
     collator ??= new Intl.Collator(undefined, { numeric: true });
     const compare = (a, b) => (typeof a === "number" && typeof b === "number" ? a - b : collator.compare(a, b));
@@ -101,7 +107,7 @@ function table({ title, columns, rows, empty = "None.", actions = [] }, { filter
   })));
   const label = `Filter ${rows.length} rows`;
   const search = (filter || rows.length >= FILTER_FROM_ROWS) && html("input", { type: "search", "aria-label": label, placeholder: label });
-  return card(title, (search || actions.length > 0) && html("div", { class: "buttons" }, search, actions.map((action) => cell(action))),
+  return card(title, (search || buttons.length > 0) && html("div", { class: "buttons" }, search, buttons.map((action) => cell(action))),
     scrolling(title || "Table", html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body))),
     matches.length > shown.length && html("p", { class: "empty" }, html("button", { "data-all": true }, `Show all ${number(matches.length)}`)),
     !matches.length && html("p", { class: "empty" }, "No row contains this text."));
@@ -150,11 +156,13 @@ function text({ title, text: content, style = "prose" }) {
 }
 
 function stages({ title, stages: all }) {
+  const details = (detail) => [detail].flat().some(Boolean) && html("div", { class: "detail" }, cell(detail));
   const step = ({ name, status, detail }) => html("li", {},
     html("div", { class: "step" }, html("span", {}, cell(name)), cell(status)),
-    [detail].flat().some(Boolean) && html("div", { class: "detail" }, cell(detail)));
-  const stage = ({ name, status, steps, actions = [] }) => html("li", { class: `stage ${status.tone ?? ""}` },
+    details(detail));
+  const stage = ({ name, status, steps, actions = [], detail }) => html("li", { class: `stage ${status.tone ?? ""}` },
     html("div", { class: "step" }, html("strong", {}, name), cell(status)),
+    details(detail),
     html("ul", {}, steps.map(step)),
     actions.length > 0 && html("div", { class: "buttons" }, actions.map((action) => cell(action))));
   return [title && html("h2", {}, title), html("ol", { class: "stages" }, all.map(stage))];
@@ -174,7 +182,7 @@ function tree({ title, nodes }) {
   return card(title, false, scrolling(title, html("ol", { class: "tree" }, nodes.map(item))));
 }
 
-const descriptions = (facts) => html("dl", { class: "facts" }, Object.entries(facts)
+export const descriptions = (facts) => html("dl", { class: "facts" }, Object.entries(facts)
   .filter(([, value]) => value !== null && value.length !== 0 && value.text !== "")
   .map(([name, value]) => [html("dt", {}, name), html("dd", {}, cell(value))]));
 
