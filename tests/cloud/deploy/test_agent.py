@@ -35,7 +35,7 @@ from sixfold.publisher import Publisher
 from sixfold.supervisor import plan, startup, supervisor_channel
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
 from sixfold_functions.deploy import catalog, model, routes, signed_command
-from sixfold_functions.deploy.agent import agent, service
+from sixfold_functions.deploy.agent import agent, hook_script, service
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
@@ -189,6 +189,23 @@ async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_dow
         *(f"old {event}" for event in ("AfterInstall", *ALLOW, *BLOCK, "ApplicationStop")),
         *(f"new {event}" for event in ("AfterInstall", *ALLOW, *ALLOW)),
     ]
+
+
+def test_a_failure_quotes_the_error_that_buffered_output_has_followed(tmp_path: Path) -> None:
+    with contextlib.closing(hook_script.ScriptLog(tmp_path / "log")) as log:
+        for line in (
+            "[stderr]" + "x" * 5000,
+            "Script - b",
+            "[stderr]Traceback",
+            "[stderr]KeyError",
+            "[stdout]Applying",
+        ):
+            log.write_line(line)
+        assert log.get_last_output() == "KeyError; Applying"
+        assert log.tail().startswith("Script - b"), "a line that is cut is left out"
+        for line in ("Script - c", "[stdout]no server"):
+            log.write_line(line)
+        assert log.get_last_output() == "no server", "the error of an earlier script is not this one's"
 
 
 @pytest.mark.slow

@@ -90,7 +90,7 @@ def test_the_page_loses_no_request_no_row_and_no_secret() -> None:
 @pytest.mark.needs("curl")
 @pytest.mark.timeout(600)
 def test_a_new_django_project_works_with_the_changes_of_the_page(tmp_path: Path) -> None:
-    copy, requirements, variables, settings, urls, steps, encrypt = PAGE.select_blocks("Your own application")
+    copy, requirements, variables, settings, urls, steps, encrypt, manage = PAGE.select_blocks("Your own application")
     project = tmp_path / "shop"
 
     def append(name: str, text: str) -> None:
@@ -102,7 +102,7 @@ def test_a_new_django_project_works_with_the_changes_of_the_page(tmp_path: Path)
         reader.run(copy.text)
         append("requirements.txt", requirements.text)
         append("deploy/settings.sh", f"set -a\n{variables.text}")
-        append("mysite/settings.py", settings.text)
+        append("mysite/settings.py", f"import os\nSECRET_KEY = os.environ['SECRET_KEY']\n{settings.text}")
         append("mysite/urls.py", urls.text)
         pipeline = project / "pipeline.yaml"
         pipeline.write_text(re.sub(r" *# Add your .*\n", steps.text, pipeline.read_text()))
@@ -111,9 +111,11 @@ def test_a_new_django_project_works_with_the_changes_of_the_page(tmp_path: Path)
             if command.startswith("sixfold git create"):
                 reader.run(encrypt.text)
             reader.run(command)
+        create_user = manage.text.replace("createsuperuser", "createsuperuser --no-input --username a --email a@b.org")
+        reader.run(f"export DJANGO_SUPERUSER_PASSWORD=b; {create_user}")
         with httpx.Client(base_url=reader.url, trust_env=False, timeout=60) as client:
             token = client.get("/admin/login/").cookies["csrftoken"]
             login = client.post("/admin/login/", data={"username": "a", "password": "b", "csrfmiddlewaretoken": token})
-            assert "Please enter the correct username" in login.text  # it has read the migrated table of users
+            assert "sessionid" in login.cookies
             assert client.get("/static/admin/css/base.css").status_code == 200
         assert "django_session" in reader.run("sixfold mysql shell shop -e 'SHOW TABLES'")

@@ -75,14 +75,23 @@ class ScriptLog:
         self._remaining_bytes -= len(data)
 
     def tail(self) -> str:
-        """Returns the last `TAIL_BYTES` bytes of the output that was written since the method `mark` was called."""
-        return self._tail.decode(errors="ignore")
+        """Returns up to `TAIL_BYTES` bytes of the last lines that were written since the method `mark` was called."""
+        whole_lines = self._tail.partition(b"\n")[2] if len(self._tail) == TAIL_BYTES else b""
+        return (whole_lines or self._tail).decode(errors="ignore")
 
     def get_last_output(self) -> str:
-        """Returns the log's last non-empty line if it is output of a script (stdout or stderr); otherwise ""."""
-        lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
-        source, _, text = next((parts for parts in lines if parts[2].strip() or not parts[1]), ("", "", ""))
-        return text.rstrip() if source in ("[stdout", "[stderr") else ""
+        """Returns the last script's last line on stderr, and its last line on stdout if that came later.
+
+        A program's buffered stdout often arrives after its error message.
+        """
+        last_lines: dict[str, str] = {}
+        for line in reversed(self.tail().splitlines()):
+            source, _, text = line.partition("]")
+            if source not in ("[stdout", "[stderr") or "[stderr" in last_lines:
+                break
+            if text.strip():
+                last_lines.setdefault(source, text.rstrip())
+        return "; ".join(reversed(last_lines.values()))
 
     def mark(self) -> None:
         self._tail = b""

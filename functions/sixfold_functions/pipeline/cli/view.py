@@ -238,7 +238,8 @@ def _format_summary(action: ActionView) -> str:
 
 def get_first_line(text: str) -> str:
     """Returns as much of a summary or a message as fits into one line."""
-    return text.partition("\n")[0][:120]
+    line = text.partition("\n")[0]
+    return line if len(line) <= 120 else f"{line[:119]}…"
 
 
 def _format_mark(status: str) -> str:
