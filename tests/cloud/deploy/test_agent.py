@@ -191,7 +191,7 @@ async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_dow
     ]
 
 
-def test_a_failure_quotes_the_error_that_buffered_output_has_followed(tmp_path: Path) -> None:
+async def test_a_failure_quotes_the_error_that_buffered_output_has_followed(tmp_path: Path) -> None:
     with contextlib.closing(hook_script.ScriptLog(tmp_path / "log")) as log:
         for line in (
             "[stderr]" + "x" * 5000,
