@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import platform, publisher
-from sixfold.bus import Record, batches, own_events, reader
+from sixfold.bus import Record, TopicSpec, batches, own_events, reader
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events import Event
@@ -57,8 +57,8 @@ class AccessState:
     def __init__(self) -> None:
         self.records: dict[Entry, Record] = {}
         self.files: dict[bytes, bytes] = {}
-        self.topics: dict[str, str] = {}
-        """Names by id."""
+        self.topics: dict[str, TopicSpec] = {}
+        """By id."""
 
     def add(self, change: Change) -> None:
         """Applies the generation's next change."""
@@ -68,10 +68,10 @@ class AccessState:
             for path in [path for path in self.files if (path + b"/").startswith(change.path + b"/")]:
                 del self.files[path]
         elif isinstance(change, BusPage):
-            self.topics.update({topic.id: topic.spec.name for topic in change.page.topics if topic.spec.name in _KEYS})
+            self.topics.update({topic.id: topic.spec for topic in change.page.topics if topic.spec.name in _KEYS})
             for batch in change.page.batches:
                 if batch.topic_id in self.topics:
-                    self.records.update(_select(batches.decode_records(batch, self.topics[batch.topic_id])))
+                    self.records.update(_select(batches.decode_records(batch, self.topics[batch.topic_id].name)))
 
 
 def _select(records: Iterable[Record]) -> dict[Entry, Record]:
@@ -91,7 +91,9 @@ async def withdraw(process: Process, states: Iterator[AccessState], cut_ms: int)
     if newest is None:
         return []
     bus = process.require_bus()
-    topics = await bus.topics(list(newest.topics.values())) if newest.topics else {}
+    topics = {spec.name: spec for spec in newest.topics.values()}
+    if later_topics := topics.keys() - (await bus.topics()).keys():
+        await bus.create_topics([topics[name] for name in later_topics])
     records: dict[Entry, Record] = {}
     for topic in topics:
         async for page in reader.read_topic(bus, topic):
@@ -131,8 +133,13 @@ def _plan(restored: Mapping[Entry, Event], later: Mapping[Entry, Event], cut_ms:
     events = {entry: _update(event, later.get(entry)) for entry, event in restored.items()}
     created = {entry: event for entry, event in later.items() if entry not in restored and _exists(event)}
     user_ids = {event.user_id for event in restored.values() if isinstance(event, iam.UserChanged)}
+    volumes = {
+        event.secrets_volume or event.volume for event in restored.values() if isinstance(event, DatabaseDefined)
+    }
     for entry, event in created.items():
-        if isinstance(event, iam.TokenUsed) or (isinstance(event, iam.UserChanged) and event.user_id in user_ids):
+        if isinstance(event, DatabaseAccountsSaved) and event.volume in volumes:
+            events[entry] = replace(event, restore_id=uuid.uuid4().hex)
+        elif isinstance(event, iam.TokenUsed) or (isinstance(event, iam.UserChanged) and event.user_id in user_ids):
             events[entry] = event  # a used single-use token, or a renamed user
 
     # Later groups and policies are needed if they apply to a restored identity.

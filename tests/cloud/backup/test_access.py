@@ -18,12 +18,13 @@ from sixfold.bus import Cleanup, TopicSpec, open_bus, reader
 from sixfold.catalog import load_catalog
 from sixfold.publisher import Publisher
 from sixfold_events.types import iam
-from sixfold_events.types.mysql import DatabaseDefined
+from sixfold_events.types.mysql import DatabaseAccountsSaved, DatabaseDefined
 from sixfold_events.types.pipeline import PipelineCatalogChanged
 from sixfold_functions.backup import restore
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.directory import ROOT_ARN, Directory, format_policy_arn
 from sixfold_functions.iam.topics import TOPICS
+from sixfold_functions.mysql.topics import ACCOUNTS
 from sixfold_functions.pipeline.api import secret_files
 
 DENY = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Deny", "Action": "*", "Resource": "*"}]})
@@ -189,6 +190,26 @@ async def test_a_second_restore_has_the_identities_that_the_first_left_out(syste
     _, directory, _ = await run_restore(system, late_ms)
 
     assert set(directory.users) == {"stays"}
+
+
+async def test_a_database_gets_the_users_that_were_first_saved_after_the_restored_time(system: System) -> None:
+    """Version 0.1.0 saved no users, so its restore points lack even their topic."""
+    await publish(
+        system, DatabaseDefined(name="shop", volume="mysql-shop", kms_key="", data_key=b"", origin="", servers=[])
+    )
+    then_ms = await system.step()
+    await system.bus.create_topics([ACCOUNTS])
+    await publish(
+        system, *(DatabaseAccountsSaved(volume=name, accounts=b"new") for name in ("mysql-shop", "mysql-later"))
+    )
+    await system.step()
+
+    target, _, _ = await run_restore(system, then_ms)
+
+    saved: list[Any] = []
+    async with open_bus(data_dir=target) as bus:
+        await reader.read_once(bus, system.process.registry, ACCOUNTS.name, saved.append)
+    assert [(event.volume, event.accounts, bool(event.restore_id)) for event in saved] == [("mysql-shop", b"new", True)]
 
 
 async def test_a_withdrawal_behind_a_damaged_point_counts(system: System) -> None:
