@@ -311,6 +311,7 @@ def test_each_bus_has_its_own_directory(tmp_path: Path) -> None:
 
 async def test_an_earlier_run_is_replaced_and_its_services_are_stopped(earlier_run: Path) -> None:
     instance_root = earlier_run / "deploy" / "instances" / "i-1" / "root"
+    instance_root.mkdir(parents=True, exist_ok=True)
     service = await asyncio.create_subprocess_exec(
         "sleep", "60", env=os.environ | {"INSTANCE_ROOT": str(instance_root)}
     )

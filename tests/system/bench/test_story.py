@@ -22,6 +22,7 @@ from bench.story.reader import FIRST_REQUEST, PAGE, list_commands, open_shell
 from bench.story.search import Search
 from bench.story.traffic import Order, Restore, count_wrong_rows
 from tests.support.pages import ROOT
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 SECRET = "correct-horse-battery-staple?"
 
@@ -113,7 +114,7 @@ def test_a_new_django_project_works_with_the_changes_of_the_page(tmp_path: Path)
             reader.run(command)
         create_user = manage.text.replace("createsuperuser", "createsuperuser --no-input --username a --email a@b.org")
         reader.run(f"export DJANGO_SUPERUSER_PASSWORD=b; {create_user}")
-        with httpx.Client(base_url=reader.url, trust_env=False, timeout=60) as client:
+        with httpx.Client(base_url=reader.url, trust_env=False, timeout=HANG_TIMEOUT_S) as client:
             token = client.get("/admin/login/").cookies["csrftoken"]
             login = client.post("/admin/login/", data={"username": "a", "password": "b", "csrfmiddlewaretoken": token})
             assert "sessionid" in login.cookies
