@@ -20,6 +20,34 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True, order=True):
     description: str
 
 
+class FailingRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A record whose last attempt has failed, and that gets another one. Times are Unix milliseconds."""
+
+    key: str | None
+    topic: str
+    """With `partition` and `offset` its original position, also if it waits in the retry topic."""
+    partition: int
+    offset: int
+    error: str
+    """The class and the message of its newest error, in one line and without secrets."""
+    location: str = ""
+    """`FILE:LINE` of the user's code that raised the error."""
+    attempts: int
+    """The failed attempts that count toward `attempts_max`."""
+    excused: int = 0
+    """The further failed attempts, which an outage has caused."""
+    attempts_max: int
+    since_ms: int
+    """Its first failure. It is an estimate if that was with an earlier owner of the partition."""
+    next_at_ms: int
+    gives_up_at_ms: int | None = None
+    """An estimate of its last attempt; None while it uses no attempts: in an outage, or if it cannot be read yet."""
+    stops_function: bool = False
+    """Whether the function then stops. Otherwise the record becomes a dead letter."""
+    holds_partition: bool = False
+    """Whether all later records of its partition wait for it."""
+
+
 class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Counters of one function in one process, since the process started."""
 
@@ -97,6 +125,10 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     parked_keys: int = 0
     parked_age_s: int = 0
     """Age of the oldest record of a parked key."""
+    failing: list[FailingRecord] = msgspec.field(default_factory=list)
+    """Some of its failing records: the oldest one of each kind of error, and then the others by age."""
+    failing_count: int = 0
+    """Number of all its failing records."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -34,11 +34,12 @@ from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.process import Process
+from sixfold.telemetry import failing_records
 from sixfold.telemetry.outcome_counts import count_outcomes
 from sixfold.worker.pause import PauseReader
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.system import Blocker, FunctionReport, ProcessMetricsReported
+from sixfold_events.types.system import Blocker, FailingRecord, FunctionReport, ProcessMetricsReported
 
 if TYPE_CHECKING:
     import httpx
@@ -139,6 +140,8 @@ class RunningFunction(msgspec.Struct, frozen=True):
     stragglers: int = 0
     blockers: tuple[Blocker, ...] = ()
     parked_keys: int = 0
+    failing: tuple[FailingRecord, ...] = ()
+    failing_count: int = 0
 
 
 class _FunctionsResponse(msgspec.Struct):
@@ -327,6 +330,8 @@ async def _summarize(process: Process, name: str, reports: Sequence[FunctionRepo
         rate_limited=sum(report.rate_limited for report in reports),
         stragglers=sum(report.stragglers for report in reports),
         blockers=select_blockers(reports),
+        failing=failing_records.merge(reports),
+        failing_count=sum(report.failing_count for report in reports),
         parked_keys=sum(report.parked_keys for report in reports),
     )
 

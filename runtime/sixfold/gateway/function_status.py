@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from sixfold.bus import own_events
-from sixfold.telemetry import metrics
+from sixfold.telemetry import failing_records, metrics
 from sixfold.telemetry.outcome_counts import OutcomeCounts, count_outcomes
-from sixfold_events.types.system import Blocker, FunctionReport, ProcessMetricsReported
+from sixfold_events.types.system import Blocker, FailingRecord, FunctionReport, ProcessMetricsReported
 
 STALL_TIMEOUT_S = 60.0
 """A function with unhandled records counts as stalled after this time without progress. Workers detect that they are
@@ -69,6 +69,9 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     p99_s: float | None = None
     blockers: tuple[Blocker, ...] = ()
     parked_keys: int = 0
+    failing: tuple[FailingRecord, ...] = ()
+    """Some of the records that wait for another attempt, with their newest errors."""
+    failing_count: int = 0
 
     @property
     def is_healthy(self) -> bool:
@@ -359,6 +362,8 @@ def _compute_status(
         stragglers=sum(function_report.stragglers for function_report in function_reports),
         breaker=_get_worst_breaker_state([function_report.breaker for function_report in function_reports]),
         blockers=select_blockers(function_reports),
+        failing=failing_records.merge(function_reports),
+        failing_count=sum(function_report.failing_count for function_report in function_reports),
         parked_keys=sum(function_report.parked_keys for function_report in function_reports),
     )
 

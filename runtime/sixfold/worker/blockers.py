@@ -72,9 +72,13 @@ class BlockerMonitor:
                 structlog.get_logger().warning(blocker.description, action=action, function=self._counters.function)
 
 
+def format_key(key: bytes) -> str:
+    return key[:KEY_BYTES_MAX].decode(errors="backslashreplace")
+
+
 def _build_blocker(key: WaitingKey, age_s: int, later_bytes: int, spec: TopicSpec | None) -> Blocker:
     record = key.record
-    name = (record.key or b"")[:KEY_BYTES_MAX].decode(errors="backslashreplace")
+    name = format_key(record.key or b"")
     subject = "one record" if record.key is None else f"the key {name!r}"
     position = f"{'parked at' if key.is_parked else 'at'} {record.topic}:{record.partition}:{record.offset}"
     text = f"events wait behind {subject} ({position}, age {timedelta(seconds=age_s)})"

@@ -181,6 +181,8 @@ class Dispatcher:
 
     def submit(self, runs: Sequence[queues.Run]) -> None:
         """Adds fetched records to the queues, and wakes idle tasks to handle them. See `queues.Submit`."""
+        if self.processor.failures.deferred:
+            self.processor.failures.follow(runs)
         if self._function.batch is not None:
             now_s = self._process.clock.monotonic()
             for run in runs:

@@ -12,6 +12,11 @@ _VALUE = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<![\w.-])[\w.-]*\d[\w.-]*""")
 """A quoted text, or a word with a digit."""
 
 
+def remove_values(message: str) -> str:
+    """Replaces the numbers and quoted values in an error's message by `…`."""
+    return _VALUE.sub("…", message)
+
+
 @dataclass
 class ErrorGroup:
     """Dead letters with one error type, whose messages differ only in numbers and quoted values."""
@@ -32,7 +37,7 @@ class ErrorGroups:
     def add(self, number: int, error_type: str, message: str) -> None:
         """Counts a dead letter. Add the oldest first."""
         message = message[:_MESSAGE_CHARS_MAX]
-        pattern = _VALUE.sub("…", message)
+        pattern = remove_values(message)
         if (error_type, pattern) not in self._groups and len(self._groups) >= GROUPS_MAX:
             pattern = message = "(other messages)"
         name = error_type.rpartition(".")[2]

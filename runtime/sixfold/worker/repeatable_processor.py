@@ -176,7 +176,7 @@ class RepeatableProcessor(BatchProcessor):
         """Lets all `items` wait if one cannot be decoded yet. Returns whether they wait."""
         for item, event in zip(items, decoded, strict=True):
             if isinstance(event, errors.TemporaryError):
-                due_s = self._monotonic() + self._wait_to_read_s(item.record, event)
+                due_s = self._monotonic() + self._wait_to_read_s(item, event)
                 self._retry_later(queue, items, [len(items)], due_s)
                 return True
         return False

@@ -369,6 +369,17 @@ def compute_backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:
     return Backoff(retry.backoff_s, retry.backoff_max_s, rng=rng, jitter=jitter).compute_delay_s(attempt)
 
 
+def sum_backoffs_s(retry: Retry, first: int, last: int) -> float:
+    """Returns the waits between the attempts with the numbers `first` and `last` in total, without jitter."""
+    total_s = 0.0
+    for attempt in range(first, last):
+        wait_s = min(retry.backoff_s * 2.0 ** min(attempt - 1, 1000), retry.backoff_max_s)
+        if wait_s in (0, retry.backoff_max_s):
+            return total_s + wait_s * (last - attempt)
+        total_s += wait_s
+    return total_s
+
+
 def describe(error: BaseException) -> str:
     """Class and message of `error` in one line."""
     message = errors.get_message(error).strip()

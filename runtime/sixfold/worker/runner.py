@@ -44,7 +44,7 @@ from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.copartitioning import CopartitioningError
 from sixfold.state.journal import Journal
-from sixfold.telemetry import handler_metrics
+from sixfold.telemetry import failing_records, handler_metrics
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topics import checks as topic_checks
 from sixfold.worker import retry, start_offsets, topic_monitor
@@ -298,7 +298,7 @@ class Reporter:
     async def _report(self, *, stopped: bool) -> None:
         samples = await self._samples()
         self._refresh()
-        functions = [counters.report() for counters in self._counters]
+        functions = failing_records.limit([counters.report() for counters in self._counters])
         counts = [*self._counts(), *(count for counters in self._counters for count in counters.report_counts())]
         now = self._process.clock.monotonic()
         last = self.last
@@ -662,6 +662,8 @@ class FunctionRunner:
         if self.worker is None:
             self.counters.is_waiting = False
             self.counters.blockers = []
+            self.counters.failing = []
+            self.counters.failing_count = 0
             self.counters.parked_keys = self.counters.parked_age_s = 0
             self.counters.waiting_for = f"input: {self._unmatched}" if self._unmatched else ""
             if self.background is not None:

@@ -125,6 +125,8 @@ def create_counters(name: str, idle: Idle) -> Counters:
         dead_letter_topic=report.dead_letter_topic,
         start=report.start,
         timeout_s=report.timeout_s,
+        failing=report.failing,
+        failing_count=report.failing_count,
     )
 
 
