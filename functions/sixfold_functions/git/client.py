@@ -21,14 +21,12 @@ from sixfold_functions.git.storage.errors import (
     RevisionNotFoundError,
     TooLargeError,
 )
-from sixfold_functions.git.storage.object_reader import OBJECT_BYTES_MAX
 from sixfold_functions.git.storage.repositories import CommitInfo, GitRepositories
 from sixfold_functions.git.storage.working_copy import MayRead
 from sixfold_functions.git.transport.mirror import Mirror, Remote
 
 __all__ = [
     "GIT_TIMEOUT_S",
-    "OBJECT_BYTES_MAX",
     "AmbiguousRevisionError",
     "CommitInfo",
     "FileNotInCommitError",

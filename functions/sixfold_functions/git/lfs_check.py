@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from sixfold_functions.git import client
-from sixfold_functions.git.object_database import Commit, ObjectDatabase
+from sixfold_functions.git.object_database import OBJECT_BYTES_MAX, Commit, ObjectDatabase
 from sixfold_functions.git.storage import lfs
 
 SKIP_OPTION = "lfs.allowincompletepush"
@@ -41,7 +41,7 @@ def require_objects(objects: ObjectDatabase, quarantine: Path, tips: Mapping[str
     """
     missing = {}
     for blob in _list_candidates(quarantine):
-        pointer = lfs.parse_pointer(objects.read_blob(blob, client.OBJECT_BYTES_MAX) or b"")
+        pointer = lfs.parse_pointer(objects.read_blob(blob, OBJECT_BYTES_MAX) or b"")
         if pointer and not objects.lfs.has(objects.path, *pointer):
             missing[blob] = pointer[0]
     if not missing:

@@ -1,6 +1,7 @@
 """Reads and compares the objects of a repository, and adds new ones with the checks and the durability of a push.
 
-All calls block, so async code runs them in a thread.
+All calls block, so async code runs them in a thread. An object's size is checked before its content is read, because a
+push of a few kilobytes can unpack to gigabytes.
 
 New objects wait in memory, or in a quarantine directory if git makes them. `store` packs them, has
 `git index-pack --strict` check and sync the pack, and only then moves it into the repository. So nothing is left of a
@@ -13,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import re
 import struct
 import subprocess
@@ -27,12 +27,13 @@ from typing import NamedTuple
 from dulwich.objects import parse_tree
 
 from sixfold import platform
-from sixfold_functions.git import client
-from sixfold_functions.git.storage import command, directory_lock, short_ids
+from sixfold_functions.git.storage import directory_lock
+from sixfold_functions.git.storage.errors import AmbiguousRevisionError, GitCommandError, GitError, TooLargeError
 from sixfold_functions.git.storage.lfs import LfsStore
-from sixfold_functions.git.storage.object_reader import OID
-from sixfold_functions.git.storage.repositories import EMPTY_TREE, follow_ref
 
+OID = re.compile(r"[0-9a-f]{40}")
+OBJECT_BYTES_MAX = 8 << 20
+"""Maximum size of a commit, tag or tree object that is read. A tree with 200,000 entries has about 8 MiB."""
 FILE = 0o100644
 EXECUTABLE = 0o100755
 SYMLINK = 0o120000
@@ -44,11 +45,14 @@ OUTPUT_BYTES_MAX = 32 << 20
 """Maximum output of a git command, and maximum size of a file that a merge makes."""
 MEMORY_BYTES_MAX = 2 << 30
 """Maximum heap of a git process, on Linux. A few small trees can describe billions of files."""
+_SHORT_ID = re.compile(r"[0-9a-f]{7,39}")
+_DATE_DIGITS_MAX = 11
+"""Git accepts dates after the year 9999, but `datetime` does not."""
 _PERSON = re.compile(r"(.*?) ?<([^>]*)> ?(.*)")
 _PACK_TYPES = {"commit": 1, "tree": 2, "blob": 3}
 
 
-class UnsafeObjectError(client.GitError):
+class UnsafeObjectError(GitError):
     """A new git object fails git's integrity checks (fsck). Git would also reject this object in a push."""
 
 
@@ -67,6 +71,12 @@ class Person(NamedTuple):
     date: str
     """Unix seconds and time zone, for example `1700000000 +0100`."""
 
+    @property
+    def time_s(self) -> int:
+        """The Unix seconds of `date`; 0 if it is not valid."""
+        seconds = self.date.partition(" ")[0]
+        return int(seconds) if seconds.isascii() and seconds.isdigit() and len(seconds) <= _DATE_DIGITS_MAX else 0
+
 
 class Commit(NamedTuple):
     """A commit."""
@@ -81,33 +91,20 @@ class Commit(NamedTuple):
     """Other headers, for example a signature."""
 
 
-@contextlib.contextmanager
-def open_database(
-    repositories: client.GitRepositories, name: str, pushed: Path | None = None
-) -> Iterator[ObjectDatabase]:
-    """Opens the git object database of the repository `name`, for use by one thread. Raises RepositoryNotFoundError.
-
-    `pushed` is the quarantine directory of a running push, whose objects can then be read too.
-    """
-    path = repositories.path(name)
-    environment = command.build_serving_environment(path, repositories.settings)
-    if pushed is not None:  # quoted, because a colon would separate two paths
-        environment["GIT_ALTERNATE_OBJECT_DIRECTORIES"] = json.dumps(str(pushed), ensure_ascii=False)
-    with contextlib.ExitStack() as cleanup:
-        # With a pushed replace ref, git would return another object than the requested one.
-        yield ObjectDatabase(
-            path, {**environment, "GIT_DIR": str(path), "GIT_NO_REPLACE_OBJECTS": "1"}, cleanup, repositories.lfs
-        )
-
-
 class ObjectDatabase:
     """The objects of a repository, including new ones that are not stored yet."""
 
     def __init__(
-        self, path: Path, environment: Mapping[str, str], cleanup: contextlib.ExitStack, lfs: LfsStore
+        self,
+        path: Path,
+        environment: Mapping[str, str],
+        cleanup: contextlib.ExitStack,
+        lfs: LfsStore,
+        follow_ref: Callable[[str], str],
     ) -> None:
         self.path = path
         self.lfs = lfs
+        self._follow_ref = follow_ref
         self._environment = dict(environment)
         self._cleanup = cleanup
         self._reader: subprocess.Popen[bytes] | None = None
@@ -153,12 +150,12 @@ class ObjectDatabase:
             stderr_file.seek(0)
             stderr = stderr_file.read(2000).decode(errors="replace").strip()
             if len(output) > OUTPUT_BYTES_MAX or code < 0 or stderr.startswith("fatal: Out of memory"):
-                raise client.TooLargeError(
+                raise TooLargeError(
                     f"git needed more than {TIMEOUT_S:.0f} s, {OUTPUT_BYTES_MAX >> 20} MiB of output or "
                     f"{MEMORY_BYTES_MAX >> 30} GiB of memory; do this in a clone"
                 )
             if code not in codes:
-                raise client.GitCommandError(f"git failed with exit code {code}: {stderr}")
+                raise GitCommandError(f"git failed with exit code {code}: {stderr}")
             return code, output
 
     def quarantine(self) -> Path:
@@ -197,13 +194,13 @@ class ObjectDatabase:
         if size > bytes_max:
             reader.kill()
             self._reader = None
-            raise client.TooLargeError(f"{head[1]} {head[0]} has {size} bytes; the limit is {bytes_max}; use a clone")
+            raise TooLargeError(f"{head[1]} {head[0][:12]} has {size} bytes; expected at most {bytes_max}")
         content = reader.stdout.read(size + 1)
         if len(content) <= size:
-            raise client.GitCommandError(f"git cat-file exited while it read {name}; check the machine's memory")
+            raise GitCommandError(f"git cat-file exited while it read {name}; check the machine's memory")
         return head[0], head[1], content[:-1]
 
-    def _read_content(self, oid: str, kind: str, bytes_max: int = client.OBJECT_BYTES_MAX) -> bytes | None:
+    def _read_content(self, oid: str, kind: str, bytes_max: int = OBJECT_BYTES_MAX) -> bytes | None:
         raw_object = self._read(oid, bytes_max) if OID.fullmatch(oid) else None
         return raw_object[2] if raw_object and raw_object[1] == kind else None
 
@@ -218,7 +215,7 @@ class ObjectDatabase:
         """Returns the entries of the Git tree with the object id `oid`, by name. An empty id gives an empty dict."""
         content = self._read_content(oid, "tree") if oid else b""
         if content is None:
-            raise client.GitCommandError(f"{self.path} lacks the tree {oid}; check it with git fsck")
+            raise GitCommandError(f"{self.path} lacks the tree {oid}; check it with git fsck")
         return {
             name.decode(errors="surrogateescape"): TreeEntry(_normalize_mode(mode), oid_bytes.decode())
             for name, mode, oid_bytes in parse_tree(content, 20)
@@ -239,16 +236,34 @@ class ObjectDatabase:
     def resolve(self, revision: str) -> Commit | None:
         """Returns the commit of an id, a branch, a tag, a full ref, `HEAD` or a short id; or None.
 
+        A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
         Raises AmbiguousRevisionError.
         """
-        refs = () if OID.fullmatch(revision) else (revision, f"refs/heads/{revision}", f"refs/tags/{revision}")
-        targets = ((ref, follow_ref(self.path, ref)) for ref in refs)
+        is_full = revision == "HEAD" or revision.startswith("refs/") or OID.fullmatch(revision)
+        refs = (revision,) if is_full else (f"refs/heads/{revision}", f"refs/tags/{revision}")
+        targets = ((ref, self._follow_ref(ref)) for ref in refs)
         ref, oid = next(((ref, oid) for ref, oid in targets if oid), ("", revision))
-        oid = short_ids.expand(self.path, self._environment, revision, ref) or oid
+        oid = self._expand_short_id(revision, ref) or oid
         if not OID.fullmatch(oid):  # git would evaluate it as an expression
             return None
-        raw_object = self._read(f"{oid}^{{commit}}", client.OBJECT_BYTES_MAX)
+        raw_object = self._read(f"{oid}^{{commit}}", OBJECT_BYTES_MAX)
         return raw_object and _parse_commit(raw_object[0], raw_object[2])
+
+    def _expand_short_id(self, digits: str, ref: str) -> str:
+        """Returns the id of the commit that starts with `digits`; empty if there is none, or if they are no short id.
+
+        `ref` is the branch or tag with the name `digits`, if there is one. Git itself would prefer it, but any pusher
+        could create it. So this raises AmbiguousRevisionError if the digits have several meanings.
+        """
+        if not _SHORT_ID.fullmatch(digits):
+            return ""
+        _, oids = self.git("rev-parse", f"--disambiguate={digits}")
+        _, listing = self.git("cat-file", "--batch-check=%(objecttype) %(objectname)", stdin=oids)
+        commits = [line.removeprefix("commit ") for line in listing.decode().splitlines() if line.startswith("commit ")]
+        meanings = [*filter(None, [ref]), *commits]
+        if len(meanings) > 1:
+            raise AmbiguousRevisionError(f"{digits!r} is ambiguous; write one of: {', '.join(meanings[:10])}")
+        return commits[0] if commits else ""
 
     # Writing.
 
@@ -291,7 +306,7 @@ class ObjectDatabase:
         with directory_lock.hold_shared(self.path):
             try:
                 self.git("index-pack", "--stdin", "--strict", stdin=_pack(self._added.values()))
-            except client.GitCommandError as error:
+            except GitCommandError as error:
                 if "fsck error" in str(error):
                     raise UnsafeObjectError(str(error).partition(": ")[2].partition("\n")[0]) from None
                 raise
@@ -349,7 +364,7 @@ DEPTH_MAX = 200
 _Directory = dict[str, "TreeEntry | _Directory"]
 
 
-class PathConflictError(client.GitError):
+class PathConflictError(GitError):
     """A file cannot be written, because another entry is in the way. `mode` is the mode of that entry."""
 
     def __init__(self, path: str, mode: int) -> None:
@@ -370,7 +385,7 @@ class TreeEditor:
         directories = [self._root]
         names = path.split("/")
         if len(names) > DEPTH_MAX:
-            raise client.TooLargeError(f"a path has {len(names)} parts; the limit is {DEPTH_MAX}; use a clone")
+            raise TooLargeError(f"a path has {len(names)} parts; the limit is {DEPTH_MAX}; use a clone")
         for name in names[:-1]:
             inner = directories[-1].get(name)
             if isinstance(inner, TreeEntry) and inner.mode == DIRECTORY:
@@ -453,8 +468,8 @@ def is_binary(content: bytes) -> bool:
 
 
 def diff_trees(objects: ObjectDatabase, before: str, after: str) -> list[FileChange]:
-    """Returns the files that differ between two trees. An empty id is a tree without files."""
-    _, output = objects.git("diff-tree", "-r", "-z", "--no-renames", before or EMPTY_TREE, after or EMPTY_TREE)
+    """Returns the files that differ between two trees."""
+    _, output = objects.git("diff-tree", "-r", "-z", "--no-renames", before, after)
     fields = output.decode(errors="replace").split("\0")
     changes = []
     for head, path in zip(fields[:-1:2], fields[1::2], strict=True):

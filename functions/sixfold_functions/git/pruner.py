@@ -25,10 +25,10 @@ from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types.pipeline import PipelineStatusChanged
 from sixfold_functions.git import catalog, client
+from sixfold_functions.git.object_database import OID
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.storage import directory_lock, packing, pruning
-from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.shared import content_store
 
 GRACE_MS = 14 * 24 * 3600 * 1000

@@ -26,11 +26,11 @@ from sixfold_events.types.git import NO_COMMIT, GitCatalogChanged, GitPushed
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import catalog, lost_pushes
 from sixfold_functions.git.lost_pushes import LOST_PUSHES, LostPush
+from sixfold_functions.git.object_database import OID
 from sixfold_functions.git.push_events import PUBLISHED, PublishedState, PushEventPublisher
 from sixfold_functions.git.reflog import PublishedPosition
 from sixfold_functions.git.review.entries import PULL_REQUESTS
 from sixfold_functions.git.storage import command
-from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import PUBLISHED_FILE, GitRepositories
 
 COMPARED = StateFile("git/.compared/offsets.json", dict[str, list[int]], on_damage="recreate")

@@ -402,7 +402,7 @@ async def start(
             ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
         )
         full_ref = _to_full_ref(revision, functools.partial(repositories.read_ref, name))
-        repositories.expand_short_id(name, revision, full_ref)  # rejects a ref that could stand in for a commit
+        repositories.resolve(name, revision)  # rejects a ref that could stand in for a commit
         origin = resolve_origin(repositories, name, full_ref or revision, full_ref)
         return origin, read_declaration(repositories, origin)
 

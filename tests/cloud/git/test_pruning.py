@@ -173,7 +173,7 @@ async def test_nothing_is_pruned_while_others_rely_on_it(
     stack = contextlib.AsyncExitStack()
 
     def store_child() -> None:
-        with object_database.open_database(site.repositories, "web") as objects:
+        with site.repositories.open_objects("web") as objects:
             person = object_database.Person("a", "a@localhost", "0 +0000")
             objects.add_commit(objects.add_tree({}), [commit], person, person, "")
             objects.store(lambda _: None)
@@ -218,7 +218,7 @@ async def test_pins_and_commits_of_the_api_exclude_the_pruner(site: Site) -> Non
             pass
 
     def store_blob() -> None:
-        with object_database.open_database(repositories, "web") as objects:
+        with repositories.open_objects("web") as objects:
             objects.add_blob(b"new")
             objects.store(lambda _: asyncio.run(lock_as_pruner()))
 

@@ -18,9 +18,10 @@ from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.git import bulk_push, triggers
 from sixfold_functions.git.catalog import Trigger
 from sixfold_functions.git.client import GitRepositories
+from sixfold_functions.git.object_database import ObjectDatabase
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.reflog import NO_COMMIT, RefUpdate
-from sixfold_functions.git.storage.object_reader import ObjectReader
+from sixfold_functions.git.storage import repositories
 from sixfold_functions.pipeline import client
 
 PIPELINE = """
@@ -51,8 +52,8 @@ async def test_a_moved_repository_starts_only_its_default_branch(world: World) -
 async def test_many_refs_are_read_only_if_there_can_be_a_pipeline(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reads = Mock(wraps=ObjectReader.open)
-    monkeypatch.setattr(ObjectReader, "open", reads)
+    reads = Mock(wraps=ObjectDatabase)
+    monkeypatch.setattr(repositories, "ObjectDatabase", reads)
     names = [f"HEAD:refs/heads/topic-{number}" for number in range(5)]
     await push(world, "main")
     reads.reset_mock()

@@ -13,7 +13,7 @@ from tests.cloud.kms.local_system import run_kms
 from tests.support import buses
 
 from sixfold.dashboard.blocks import Document, Element, Source, Span, link
-from sixfold_functions.git import client, object_database
+from sixfold_functions.git import client
 from sixfold_functions.git.file_browser import last_commits, renderer, rendering
 from sixfold_functions.git.file_browser.job import Job
 
@@ -121,7 +121,7 @@ async def test_the_last_commits_are_those_of_git_log_or_are_left_out(tmp_path: P
     await repositories.create("web")
     await repositories.run("web", "fast-import", stdin=generate_history(random.Random(seed), 40))
     omitted = 0
-    with object_database.open_database(repositories, "web") as objects:
+    with repositories.open_objects("web") as objects:
         for branch, directory in ((f"c{number}", directory) for number in range(33, 41) for directory in ("", "d")):
             start = objects.resolve(branch)
             assert start is not None
@@ -143,7 +143,7 @@ async def test_a_name_that_is_not_utf8_has_a_last_commit(tmp_path: Path) -> None
     await repositories.create("web")
     history = b"commit refs/heads/main\ncommitter A <a@example.org> 1 +0000\ndata 0\nM 644 inline caf\xe9\ndata 0\n"
     await repositories.run("web", "fast-import", stdin=history)
-    with object_database.open_database(repositories, "web") as objects:
+    with repositories.open_objects("web") as objects:
         start = objects.resolve("main")
         assert start is not None
         assert last_commits.find(objects, start, "", {"caf\ufffd"}, lambda: False) == {"caf\ufffd": start}

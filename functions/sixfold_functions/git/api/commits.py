@@ -21,6 +21,7 @@ from sixfold_functions.git.object_database import (
     TreeEditor,
     TreeEntry,
 )
+from sixfold_functions.git.storage.repositories import EMPTY_TREE
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 COMMITS_MAX = 100
@@ -191,7 +192,7 @@ def _get_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Res
     if before is None and after is None:
         raise AwsError("PathDoesNotExistException", f"Could not find path {after_path}")
     changes = object_database.diff_trees(
-        objects, *(entry.oid if entry and entry.mode == DIRECTORY else "" for entry in (before, after))
+        objects, *(entry.oid if entry and entry.mode == DIRECTORY else EMPTY_TREE for entry in (before, after))
     )
     old, new = (entry if entry and entry.mode != DIRECTORY else None for entry in (before, after))
     if old != new:

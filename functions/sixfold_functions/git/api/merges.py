@@ -23,8 +23,7 @@ from sixfold_functions.git.api.request import (
     resolve_commit,
 )
 from sixfold_functions.git.merge import Conflict, Merge, MergeHunk
-from sixfold_functions.git.object_database import Commit, ObjectDatabase, Person, TreeEntry
-from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.git.object_database import OID, Commit, ObjectDatabase, Person, TreeEntry
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 FAST_FORWARD = "FAST_FORWARD_MERGE"

@@ -18,11 +18,10 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.git import access, catalog, client, object_database, refs
+from sixfold_functions.git import access, catalog, client, refs
 from sixfold_functions.git.catalog import Catalog, RepositorySettings
-from sixfold_functions.git.object_database import Commit, ObjectDatabase
+from sixfold_functions.git.object_database import OID, Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
-from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import follow_ref, is_ref_name
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result
@@ -139,7 +138,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         """Calls `work` in a thread, with the git object database of `repository`. Returns its result."""
 
         def run() -> T:
-            with object_database.open_database(self.repositories, repository.name) as objects:
+            with self.repositories.open_objects(repository.name) as objects:
                 return work(objects)
 
         thread_limit = await self.process.resources.get(_create_thread_limit)

@@ -137,7 +137,7 @@ class FilesPage:
             return process.clock.monotonic() >= deadline_s
 
         def find() -> tuple[Commit | None, dict[str, Commit]]:
-            with object_database.open_database(client.open_repositories(process), self._name) as objects:
+            with client.open_repositories(process).open_objects(self._name) as objects:
                 with contextlib.suppress(client.TooLargeError):  # a huge old commit must not hide the files
                     if head := objects.commit(self._revision):
                         return head, last_commits.find(objects, head, path, names, is_late)
@@ -223,4 +223,4 @@ def _shorten(text: str) -> str:
 
 
 def _age(commit: Commit) -> Age:
-    return Age(last_commits.parse_date_s(commit.committer.date) * 1000)
+    return Age(commit.committer.time_s * 1000)

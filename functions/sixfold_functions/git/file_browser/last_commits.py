@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase, TreeEntry
 
-_DATE_DIGITS_MAX = 11
-
 
 class _Version(NamedTuple):
     """The directory at one commit."""
@@ -20,12 +18,6 @@ class _Version(NamedTuple):
     commit: Commit
     tree: str
     entries: dict[str, TreeEntry]
-
-
-def parse_date_s(date: str) -> int:
-    """Returns the Unix seconds of a date in a commit; 0 if it is not valid."""
-    seconds = date.partition(" ")[0]
-    return int(seconds) if seconds.isascii() and seconds.isdigit() and len(seconds) <= _DATE_DIGITS_MAX else 0
 
 
 def find(
@@ -54,7 +46,7 @@ def find(
                 pending[oid][1].update(inherited)
             elif inherited:
                 pending[oid] = parent, inherited
-                heapq.heappush(newest_first, (-parse_date_s(commit.committer.date), oid))
+                heapq.heappush(newest_first, (-commit.committer.time_s, oid))
         last_commits |= dict.fromkeys(map(_to_shown, changed), version.commit)
     return last_commits
 

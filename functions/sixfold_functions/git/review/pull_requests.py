@@ -16,7 +16,7 @@ import msgspec
 from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
-from sixfold_functions.git import client, merge, object_database, reflog
+from sixfold_functions.git import client, merge, reflog
 from sixfold_functions.git.catalog import Catalog
 from sixfold_functions.git.review import entries, protection, statuses
 from sixfold_functions.git.review.entries import (
@@ -114,7 +114,7 @@ def _compare(
     """
     if pull.merging and pull.merging.commit == destination:  # the usual case during a merge
         return pull.merge_base, pull.merging
-    with object_database.open_database(repositories, pull.repository) as objects:
+    with repositories.open_objects(pull.repository) as objects:
 
         def is_merged(commit: str) -> bool:
             # Pruning removes the commit of a merge that never moved the destination.

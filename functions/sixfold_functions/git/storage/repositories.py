@@ -9,6 +9,7 @@ import errno
 import functools
 import heapq
 import itertools
+import json
 import os
 import secrets
 import shutil
@@ -21,8 +22,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
-from dulwich.errors import NotTreeError, PackedRefsException, RefFormatError
-from dulwich.objects import Blob, Commit, ObjectID, Tag, Tree
+from dulwich.errors import PackedRefsException
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 
 from sixfold import clock as clocks
@@ -33,8 +33,9 @@ from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.tls import settings as tls_settings
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
+from sixfold_functions.git.object_database import DIRECTORY, OID, Commit, ObjectDatabase
 from sixfold_functions.git.settings import GitSettings, parse_ssh_address
-from sixfold_functions.git.storage import command, directory_lock, short_ids
+from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -47,7 +48,6 @@ from sixfold_functions.git.storage.errors import (
     TooLargeError,
 )
 from sixfold_functions.git.storage.lfs import LfsStore
-from sixfold_functions.git.storage.object_reader import OID, ObjectReader
 from sixfold_functions.git.storage.working_copy import Checkout, MayRead
 from sixfold_functions.shared import content_store
 
@@ -59,8 +59,6 @@ _SYMBOLIC_DEPTH_MAX = 5
 """As in git."""
 _PART_BYTES_MAX = 250
 """Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
-_DATE_S_MAX = 253_402_300_799
-"""The end of the year 9999. Git accepts later dates, but `datetime` does not."""
 EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
 """Git knows this tree in every repository."""
 PUBLISHED_FILE = "sixfold/published.json"
@@ -311,20 +309,15 @@ class GitRepositories:
 
     def resolve(self, name: str, revision: str) -> str:
         """Returns the commit id of a branch, tag, full ref, `HEAD`, or full or short id. Raises RevisionNotFoundError."""
-        with self._open_reader(name) as objects:
-            return self._resolve_commit(objects, name, revision).id.decode()
-
-    def expand_short_id(self, name: str, digits: str, ref: str = "") -> str:
-        """Calls `short_ids.expand` for the repository `name`."""
-        path = self.path(name)
-        return short_ids.expand(path, command.build_serving_environment(path, self.settings), digits, ref)
+        with self.open_objects(name) as objects:
+            return _resolve_commit(objects, name, revision).oid
 
     def log(self, name: str, revision: str = "HEAD", *, entries_max: int = 50) -> list[CommitInfo]:
         """Returns the newest commits reachable from `revision`, newest first. Empty for an empty repository."""
-        with self._open_reader(name) as objects:
+        with self.open_objects(name) as objects:
             if revision == "HEAD" and not self.list_refs(name):
                 return []
-            commits = _walk_newest_first(objects, self._resolve_commit(objects, name, revision))
+            commits = _walk_newest_first(objects, _resolve_commit(objects, name, revision))
             return [_to_commit_info(commit) for commit in itertools.islice(commits, entries_max)]
 
     def file(self, name: str, commit: str, path: str, *, bytes_max: int = 1 << 20) -> bytes:
@@ -332,59 +325,33 @@ class GitRepositories:
 
         Raises FileNotInCommitError, or TooLargeError if the file is larger than `bytes_max`.
         """
-        with self._open_reader(name) as objects:
+        with self.open_objects(name) as objects:
             location = f"{path!r} at {commit[:12]} of repository '{name}'"
             try:
-                tree = objects[self._resolve_commit(objects, name, commit).tree]
-                assert isinstance(tree, Tree)
-                _, oid = tree.lookup_path(objects.__getitem__, path.encode())
-                blob = objects.read(oid, bytes_max)
-            except KeyError, NotTreeError:
-                raise FileNotInCommitError(f"there is no {location}") from None
+                entry = objects.entry(_resolve_commit(objects, name, commit).tree, path)
+                content = entry and objects.read_blob(entry.oid, bytes_max)
             except TooLargeError as error:
                 raise TooLargeError(f"{location} is too large: {error}") from None
-            if not isinstance(blob, Blob):
+            if entry and entry.mode == DIRECTORY:
                 raise FileNotInCommitError(f"{location} is a directory; expected a file")
-            return blob.as_raw_string()
+            if content is None:
+                raise FileNotInCommitError(f"there is no {location}")
+            return content
 
     @contextlib.contextmanager
-    def _open_reader(self, name: str) -> Iterator[ObjectReader]:
-        """Yields a reader for the git objects of the repository `name`. Use the reader from one thread only."""
-        path = self.path(name)
-        with ObjectReader.open(path, command.build_serving_environment(path, self.settings)) as objects:
-            yield objects
+    def open_objects(self, name: str, pushed: Path | None = None) -> Iterator[ObjectDatabase]:
+        """Opens the git object database of the repository `name`, for use by one thread. Raises RepositoryNotFoundError.
 
-    def _resolve_commit(self, objects: ObjectReader, name: str, revision: str) -> Commit:
-        for oid in self._list_candidates(name, revision):
-            with contextlib.suppress(KeyError):
-                git_object = objects[oid]
-                while isinstance(git_object, Tag):
-                    git_object = objects[ObjectID(git_object.object[1])]
-                if isinstance(git_object, Commit):
-                    return git_object
-        raise RevisionNotFoundError(
-            f"repository '{name}' has no commit, branch or tag {revision!r}; list its refs with `sixfold git list --json`"
-        )
-
-    def _list_candidates(self, name: str, revision: str) -> list[ObjectID]:
-        """Returns the ids of the objects that `revision` can mean. A branch and a tag can have the same name.
-
-        A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
-        Raises AmbiguousRevisionError.
+        `pushed` is the quarantine directory of a running push, whose objects can then be read too.
         """
-        text = revision.encode(errors="surrogateescape")
-        oids = {}
-        if OID.fullmatch(revision):
-            return [ObjectID(text)]
-        from dulwich.repo import Repo  # large, and an idle system does not need it
-
-        is_full = revision == "HEAD" or revision.startswith("refs/")
-        with Repo(str(self.path(name))) as repo:
-            for ref in (text,) if is_full else (b"refs/heads/" + text, b"refs/tags/" + text):
-                with contextlib.suppress(KeyError, ValueError, RefFormatError):
-                    oids[os.fsdecode(ref)] = repo.refs[Ref(ref)]
-        commit = self.expand_short_id(name, revision, next(iter(oids), ""))
-        return [ObjectID(commit.encode())] if commit else list(oids.values())
+        path = self.path(name)
+        environment = command.build_serving_environment(path, self.settings)
+        # With a pushed replace ref, git would return another object than the requested one.
+        environment |= {"GIT_DIR": str(path), "GIT_NO_REPLACE_OBJECTS": "1"}
+        if pushed is not None:  # quoted, because a colon would separate two paths
+            environment["GIT_ALTERNATE_OBJECT_DIRECTORIES"] = json.dumps(str(pushed), ensure_ascii=False)
+        with contextlib.ExitStack() as cleanup:
+            yield ObjectDatabase(path, environment, cleanup, self.lfs, functools.partial(follow_ref, path))
 
     async def checkout(
         self, name: str, commit: str, target: Path, *, shared: bool = True, submodules: MayRead | None = None
@@ -554,24 +521,33 @@ def _finish(partial: Path, target: Path, values: dict[str, str], repository_id: 
     partial.rename(target)
 
 
-def _walk_newest_first(objects: ObjectReader, start: Commit) -> Iterator[Commit]:
+def _resolve_commit(objects: ObjectDatabase, name: str, revision: str) -> Commit:
+    commit = objects.resolve(revision)
+    if commit is None:
+        raise RevisionNotFoundError(
+            f"repository '{name}' has no commit, branch or tag {revision!r}; list its refs with `sixfold git list --json`"
+        )
+    return commit
+
+
+def _walk_newest_first(objects: ObjectDatabase, start: Commit) -> Iterator[Commit]:
     """Yields a commit and its ancestors. dulwich's own walker fails on an old commit whose date it cannot read."""
     heap = [(0, 0, start)]
-    visited_ids = {start.id}
+    visited_ids = {start.oid}
     while heap:
         commit = heapq.heappop(heap)[2]
         yield commit
         for oid in commit.parents:
-            if oid not in visited_ids and isinstance(parent := objects[oid], Commit):
+            if oid not in visited_ids and (parent := objects.commit(oid)):
                 visited_ids.add(oid)
-                heapq.heappush(heap, (-(parent.commit_time or 0), len(visited_ids), parent))
+                heapq.heappush(heap, (-parent.committer.time_s, len(visited_ids), parent))
 
 
 def _to_commit_info(commit: Commit) -> CommitInfo:
     return CommitInfo(
-        commit=commit.id.decode(),
-        author=(commit.author or b"").decode(errors="replace"),
-        authored_at_ms=min(int(commit.author_time or 0), _DATE_S_MAX) * 1000,
-        subject=(commit.message or b"").decode(errors="replace").strip().partition("\n")[0],
-        parents=[parent.decode() for parent in commit.parents],
+        commit=commit.oid,
+        author=f"{commit.author.name} <{commit.author.email}>",
+        authored_at_ms=commit.author.time_s * 1000,
+        subject=commit.message.strip().partition("\n")[0],
+        parents=commit.parents,
     )

@@ -24,7 +24,7 @@ from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
-from sixfold_functions.git import access, bulk_push, catalog, lfs_check, object_database, recovery
+from sixfold_functions.git import access, bulk_push, catalog, lfs_check, recovery
 from sixfold_functions.git.maintenance import RepositoryMaintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
@@ -401,7 +401,7 @@ class GitService:
 
         def check(quarantine: Path) -> None:
             if lfs_check.SKIP_OPTION not in commands.options:
-                with object_database.open_database(self.repositories, name, quarantine) as objects:
+                with self.repositories.open_objects(name, quarantine) as objects:
                     lfs_check.require_objects(objects, quarantine, commands.tips)
 
         with pre_receive.open_hook() as hook:
