@@ -11,7 +11,6 @@ from __future__ import annotations
 import base64
 import binascii
 import datetime
-import functools
 import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,7 @@ import msgspec
 from sixfold.gateway.aws.errors import AwsError
 
 if TYPE_CHECKING:
-    from botocore.model import MapShape, Shape, StructureShape
+    from botocore.model import Shape, StructureShape
 
 FIELDS_MAX = 4_096
 """Maximum number of fields in a form. IAM's largest calls have a few hundred."""
@@ -48,60 +47,29 @@ def parse_document(shape: StructureShape | None, data: Any) -> dict[str, Any]:
     """Converts a decoded JSON or CBOR body to parameters. Raises AwsError (SerializationException)."""
     if not isinstance(data, dict):
         raise _serialization_error("expected an object as the body")
-    parameters: dict[str, Any] = {} if shape is None else _get_reader(shape)(data, 0)
+    parameters: dict[str, Any] = {} if shape is None else _read_value(data, shape, 0)
     return parameters
 
 
-Reader = Callable[[Any, int], Any]
-"""Converts a JSON value at a nesting depth to the type of its shape. Raises AwsError."""
-
-
-@functools.cache
-def _get_reader(shape: Shape) -> Reader:
-    """Returns a function that converts a JSON value to the Python type of botocore's `shape`. Cached."""
+def _read_value(data: Any, shape: Shape, depth: int) -> Any:
+    """Converts a JSON value at a nesting depth to the Python type of botocore's `shape`. Raises AwsError."""
     if shape.type_name == "structure":
-        return _build_structure_reader(shape)
-    if shape.type_name == "list":
-        return lambda data, depth: [
-            _get_reader(shape.member)(element, depth + 1) for element in _require_type(list, data, shape)
-        ]
-    if shape.type_name == "map":
-        return _build_map_reader(shape)
-    read = _SCALARS[shape.type_name]
-    if read is _read_string:
-        return lambda data, depth: data if isinstance(data, str) else _read_string(data, shape)
-    return lambda data, depth: read(data, shape)
-
-
-def _build_map_reader(shape: MapShape) -> Reader:
-    def read(data: Any, depth: int) -> dict[str, Any]:
-        value = _get_reader(shape.value)
-        return {
-            _read_string(key, shape): value(member_value, depth + 1)
-            for key, member_value in _require_type(dict, data, shape).items()
-            if member_value is not None
-        }
-
-    return read
-
-
-def _build_structure_reader(shape: StructureShape) -> Reader:
-    members = shape.members
-    readers: dict[str, Reader] = {}
-    """Readers by member, created at first use, because a structure may contain itself."""
-
-    def read(data: Any, depth: int) -> dict[str, Any]:
         if depth > DEPTH_MAX:
             raise _serialization_error(f"members are nested deeper than {DEPTH_MAX}")
-        structure = {}
-        for name, member_value in _require_type(dict, data, shape).items():
-            if member_value is not None and name in members:
-                if name not in readers:
-                    readers[name] = _get_reader(members[name])
-                structure[name] = readers[name](member_value, depth + 1)
-        return structure
-
-    return read
+        return {
+            name: _read_value(value, shape.members[name], depth + 1)
+            for name, value in _require_type(dict, data, shape).items()
+            if value is not None and name in shape.members
+        }
+    if shape.type_name == "list":
+        return [_read_value(element, shape.member, depth + 1) for element in _require_type(list, data, shape)]
+    if shape.type_name == "map":
+        return {
+            _read_string(key, shape): _read_value(value, shape.value, depth + 1)
+            for key, value in _require_type(dict, data, shape).items()
+            if value is not None
+        }
+    return _SCALARS[shape.type_name](data, shape)
 
 
 def _require_type[T](kind: type[T], data: Any, shape: Shape) -> T:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import datetime
-import functools
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -28,16 +27,7 @@ def serialize_json(shape: StructureShape | None, result: Mapping[str, Any]) -> b
     """Encodes a JSON response. Members that are None are omitted."""
     if shape is None:
         return b"{}"
-    # msgspec encodes bytes as base64, which the protocol requires.
-    is_plain = result.keys() <= _get_plain_members(shape) and None not in result.values()
-    return msgspec.json.encode(result if is_plain else _to_json_structure(shape, result))
-
-
-@functools.cache
-def _get_plain_members(shape: StructureShape) -> frozenset[str]:
-    """Returns the names of the members of `shape` whose values msgspec can encode as JSON without conversion."""
-    kinds = ("string", "blob", "boolean", "integer", "long")
-    return frozenset(name for name, member in shape.members.items() if member.type_name in kinds)
+    return msgspec.json.encode(_to_json_structure(shape, result))
 
 
 def _to_json_structure(shape: StructureShape, value: Mapping[str, Any]) -> dict[str, Any]:

@@ -43,8 +43,7 @@ class Violation(NamedTuple):
 
 def check(shape: StructureShape | None, parameters: Mapping[str, Any], *, code: str = "ValidationException") -> None:
     """Raises AwsError with `code` if `parameters` violate `shape`."""
-    fits = None if shape is None else _compile_test(shape)
-    if shape is not None and fits is not None and not fits(parameters):
+    if shape is not None:
         reject(find_violations(shape, parameters), code)
 
 
@@ -60,8 +59,7 @@ def describe_violation(shape: Shape, value: Any, name: str) -> str:
 
     `name` is the name of the parameter in the message.
     """
-    fits = _compile_test(shape)
-    return "" if fits is None or fits(value) else str(next(_find_value_violations(shape, value, name), ""))
+    return str(next(_find_value_violations(shape, value, name), ""))
 
 
 Test = Callable[[Any], bool]
@@ -74,49 +72,6 @@ def _get_constraints(shape: Shape) -> tuple[tuple[Test, str], ...]:
     Constraints of its members are not included.
     """
     return tuple(_build_constraints(shape))
-
-
-@functools.cache
-def _compile_test(shape: Shape) -> Test | None:
-    """Returns a fast test of whether a value meets all constraints of `shape`; None if there are no constraints."""
-    if shape.type_name == "structure":
-        return _compile_structure_test(shape)
-    tests = [test for test, _ in _get_constraints(shape)]
-    if shape.type_name == "list":
-        tests += _test_members(_compile_test(shape.member), iter)
-    elif shape.type_name == "map":
-        tests += [
-            *_test_members(_compile_test(shape.key), iter),
-            *_test_members(_compile_test(shape.value), lambda value: value.values()),
-        ]
-    if len(tests) < 2:
-        return tests[0] if tests else None
-    return lambda value: all([test(value) for test in tests])  # noqa: C419 (a list costs half of a generator)
-
-
-def _test_members(test: Test | None, members: Callable[[Any], Iterable[Any]]) -> list[Test]:
-    return [] if test is None else [lambda value: all(map(test, members(value)))]
-
-
-def _compile_structure_test(shape: StructureShape) -> Test:
-    required = tuple(shape.required_members)
-    members = shape.members
-    tests: dict[str, Test | None] = {}
-    """Checks by member, created at first use, because a structure may contain itself."""
-
-    def fits(value: Mapping[str, Any]) -> bool:
-        for name in required:
-            if value.get(name) is None:
-                return False
-        for name, member_value in value.items():
-            if name not in tests:
-                tests[name] = _compile_test(members[name]) if name in members else None
-            test = tests[name]
-            if test is not None and member_value is not None and not test(member_value):
-                return False
-        return True
-
-    return fits
 
 
 def find_violations(shape: StructureShape, value: Mapping[str, Any], path: str = "") -> Iterator[Violation]:
