@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.gateway.aws import protocols
 from sixfold.gateway.problems import Problem
 
@@ -45,13 +46,7 @@ async def open_connection(
 
 async def _peek(connection: socket.socket) -> bytes:
     """Waits for the first byte of a connection, and leaves it there."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection.fileno())
+    await wait_until_ready(connection.fileno())
     return connection.recv(1, socket.MSG_PEEK)
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from sixfold import errors, platform
 from sixfold.capability import Problem
+from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings
@@ -246,7 +247,7 @@ class GitProcess:
         pipe = self._child.stderr if errors else self._child.stdout
         assert pipe is not None
         # Waiting first also lets other tasks run between the parts.
-        await wait_until_ready(pipe.fileno(), writing=False)
+        await wait_until_ready(pipe.fileno())
         return os.read(pipe.fileno(), CHUNK_BYTES)
 
     async def write(self, data: bytes) -> None:
@@ -262,17 +263,6 @@ class GitProcess:
     def close_input(self) -> None:
         assert self._child.stdin is not None
         self._child.stdin.close()
-
-
-async def wait_until_ready(descriptor: int, *, writing: bool) -> None:
-    """Waits until a pipe can be written or read."""
-    ready = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    (loop.add_writer if writing else loop.add_reader)(descriptor, ready.set)
-    try:
-        await ready.wait()
-    finally:
-        (loop.remove_writer if writing else loop.remove_reader)(descriptor)
 
 
 async def git(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold_functions.git.storage import command
+from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold_functions.git.storage.errors import GitError
 
 HOOKS = Path(__file__).with_name("hooks")
@@ -46,7 +46,7 @@ class Hook(NamedTuple):
 
         If `check` raises GitError, git rejects the push with its message.
         """
-        await command.wait_until_ready(self.request_reader, writing=False)
+        await wait_until_ready(self.request_reader)
         name = os.read(self.request_reader, _LINE_BYTES_MAX).decode().strip()
         reason = ""
         try:

@@ -18,6 +18,7 @@ import signal
 from collections.abc import Mapping
 
 from sixfold import errors, platform
+from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.concurrency.tasks import shield
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
@@ -266,13 +267,9 @@ async def _kill_init(handle: int) -> None:
 
     This process ends only after all other processes in the sandbox or container.
     """
-    loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    loop.add_reader(handle, ended.set)
     try:
         with contextlib.suppress(ProcessLookupError):
             platform.signal_process(handle, signal.SIGKILL)
-        await ended.wait()
+        await wait_until_ready(handle)
     finally:
-        loop.remove_reader(handle)
         os.close(handle)

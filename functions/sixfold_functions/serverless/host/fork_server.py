@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import errors, platform
+from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.concurrency.tasks import shield
 from sixfold.process import Process
 from sixfold.supervisor import child, fork_channel, spawn, startup
@@ -67,7 +68,7 @@ class ForkedChild:
         self._exit = asyncio.create_task(self._wait_for_exit(status), name=f"exit of {self.pid}")
 
     async def _wait_for_exit(self, status: socket.socket) -> int:
-        await _wait_until_readable(self._descriptor)
+        await wait_until_ready(self._descriptor)
         self.limit.close()
         with status:
             try:
@@ -159,7 +160,7 @@ class ForkServer:
                     async with asyncio.timeout(FORK_TIMEOUT_S):
                         await self._send(request, passed)
                         other_ends.close()
-                        await _wait_until_readable(status.fileno())
+                        await wait_until_ready(status.fileno())
                     message, received, _, _ = socket.recv_fds(status, len(FORKED), 1)
                 except OSError as error:  # also the timeout
                     self._kill()
@@ -355,13 +356,3 @@ def _create_socket_pair(
     own_end, other_end = socket.socketpair()
     own_end.setblocking(False)
     return own_ends.enter_context(own_end), other_ends.enter_context(other_end)
-
-
-async def _wait_until_readable(descriptor: int) -> None:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(descriptor, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(descriptor)
