@@ -84,9 +84,6 @@ async def test_objects_have_a_size_limit(store: content_store.DirectoryObjects) 
         with pytest.raises(content_store.ObjectTooLargeError):
             await store.put(OWNER, content, bytes_max=10)
     assert list(store.directory.iterdir()) == []
-    digest = await store.put(OWNER, BIG)
-    with pytest.raises(content_store.ObjectTooLargeError):
-        await store.get(OWNER, digest, bytes_max=10)
 
 
 @pytest.mark.parametrize(

@@ -137,11 +137,8 @@ class DirectoryObjects:
         with contextlib.closing(_PartialFile(self.directory, None)) as claim:
             claim.commit_as(directory / digest)
 
-    async def get(self, owner: Owner, digest: str, *, bytes_max: int | None = None) -> bytes:
-        """Returns the complete object. Raises ObjectTooLargeError beyond `bytes_max`."""
-        size = await self.size(owner, digest)
-        if bytes_max is not None and size > bytes_max:
-            raise ObjectTooLargeError(f"object {digest} has {size} bytes, the limit is {bytes_max}")
+    async def get(self, owner: Owner, digest: str) -> bytes:
+        """Returns the complete object."""
         return b"".join([chunk async for chunk in self.open(owner, digest)])
 
     async def open(self, owner: Owner, digest: str) -> AsyncGenerator[bytes]:

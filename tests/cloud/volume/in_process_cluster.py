@@ -341,3 +341,8 @@ class BadSectors:
     def lose(self, path: Path, position: int) -> None:
         """The sector with the byte at `position`."""
         self._bad.add((path.stat().st_ino, position // SECTOR_BYTES))
+
+
+def get_reader_lsns(points: ReadPoints) -> dict[str, int]:
+    """Returns the LSN at which each reader reads."""
+    return {name: reader.lsn for name, reader in points._readers.items()}

@@ -13,7 +13,13 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.cloud.volume import in_process_cluster
-from tests.cloud.volume.in_process_cluster import LONG_TIMEOUTS, FaultyBus, InProcessVolume, render_status
+from tests.cloud.volume.in_process_cluster import (
+    LONG_TIMEOUTS,
+    FaultyBus,
+    InProcessVolume,
+    get_reader_lsns,
+    render_status,
+)
 from tests.cloud.volume.sample_events import E1, E2, ack, batch, truncation
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
@@ -399,7 +405,7 @@ def test_the_buffer_is_bounded_and_dropped_batches_become_a_gap() -> None:
     replica = Replica("default", buffered_records_max=3)
     for lsn in (2, 3, 4, 5, 6):
         replica.on_redo(batch(lsn, lsn))
-    assert replica.count_buffered()[0] == 3
+    assert replica._buffered_records == 3
     replica.on_announcement(announcement(E1, 6))
     replica.on_redo(batch(1, 1))
     assert pop_ranges(replica) == [(lsn, lsn) for lsn in (1, 2, 3, 4)]
@@ -411,7 +417,8 @@ def test_a_replica_ignores_events_of_another_volume() -> None:
     replica.on_redo(batch(1, 1))
     replica.on_announcement(announcement(E1, 1))
     replica.on_reply(ack("a1", 1), [batch(1, 1)])
-    assert (pop_ranges(replica), replica.durable_lsn, replica.count_buffered()) == ([], 0, (0, 0))
+    assert (pop_ranges(replica), replica.durable_lsn) == ([], 0)
+    assert (replica._buffered_records, replica._buffered_bytes) == (0, 0)
 
 
 def test_the_lag_is_the_time_from_durable_to_visible_and_keeps_a_bounded_number_of_stamps() -> None:
@@ -540,13 +547,13 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
         read_points = writer.read_points.points
         async with following(volume, name="r1") as (replica, _):
             await replica.wait_for_lsn((await writer.append([b"one"])).last_lsn)
-            await eventually(lambda: read_points.get_reader_lsns() == {"r1": 1}, "the writer counts the replica")
+            await eventually(lambda: get_reader_lsns(read_points) == {"r1": 1}, "the writer counts the replica")
             monkeypatch.setattr(writer.read_points, "compute_low_water", lambda durable_lsn: 2)
             await writer.append([b"two"])
             await writer.append([b"three"])
             await eventually(lambda: replica.core.low_water_lsn == 2, "replicas hear of the mark")
-            await eventually(lambda: read_points.get_reader_lsns() == {"r1": 3}, "the replica reads the newest state")
-        await eventually(lambda: not read_points.get_reader_lsns(), "one that stops says so")
+            await eventually(lambda: get_reader_lsns(read_points) == {"r1": 3}, "the replica reads the newest state")
+        await eventually(lambda: not get_reader_lsns(read_points), "one that stops says so")
 
 
 def test_control_characters_of_a_record_do_not_reach_the_terminal() -> None:

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.cloud.volume import in_process_cluster, simulated_nodes
 from tests.cloud.volume.backup import sample_backups
-from tests.cloud.volume.in_process_cluster import InProcessVolume
+from tests.cloud.volume.in_process_cluster import InProcessVolume, get_reader_lsns
 from tests.models.volume.world import World
 from tests.models.volume.writer import Writer, stabilize
 from tests.support import waiting
@@ -60,7 +60,7 @@ def test_a_reader_that_is_silent_is_dropped_and_comes_too_late_afterwards() -> N
     assert points.update_low_water(100, 10.0) == (50, [])
     assert points.update_low_water(100, 10.1) == (60, ["r1"])
     assert not points.update("r1", 50, 10.2)
-    assert points.get_reader_lsns() == {"report": 60}
+    assert get_reader_lsns(points) == {"report": 60}
     assert points.update("r1", 100, 10.3)
     assert not points.update("late", 59, 10.3)
     points.release("report")

@@ -291,7 +291,3 @@ class Replica:
         if self._end_lsn >= self.durable_lsn or self._end_lsn + 1 in self._buffered:
             return 0, 0
         return self._end_lsn + 1, min([self.durable_lsn, *(first - 1 for first in self._buffered)])
-
-    def count_buffered(self) -> tuple[int, int]:
-        """Number of records that the replica holds until they can be applied, and their bytes."""
-        return self._buffered_records, self._buffered_bytes

@@ -155,7 +155,3 @@ class ReadPoints:
         lowest = min([aged_lsn, *(reader.lsn for reader in self._readers.values())])
         self.mark = max(self.mark, lowest)
         return self.mark, expired
-
-    def get_reader_lsns(self) -> dict[str, int]:
-        """The LSN at which each reader reads."""
-        return {name: reader.lsn for name, reader in self._readers.items()}
