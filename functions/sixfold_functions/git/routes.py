@@ -1,4 +1,4 @@
-"""HTTP routes of the git capability: smart HTTP and LFS for each repository, and a small API for repositories.
+"""HTTP routes of the git capability: smart HTTP and LFS for each repository, code review, and the SSH server's address.
 
 Source of the paths: git's `gitprotocol-http`; `/v1/repos` is AWS CodeCommit's.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
@@ -31,16 +30,7 @@ from sixfold_functions.git.transport.ssh_access import LfsTokens
 from sixfold_functions.git.transport.ssh_listener import SshListener
 from sixfold_functions.shared.aws import frame
 
-BODY_BYTES_MAX = 64 * 1024
 PREFIXES = ("/git/{repository}", "/v1/repos/{repository}")
-
-
-class NewRepository(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The body of the HTTP request `POST /git`, which creates a repository."""
-
-    name: str
-    branch: str = "main"
-    fast_forward_only: bool = False
 
 
 def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Route]:
@@ -72,26 +62,6 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     gateway.on_start.append(start)
     gateway.on_stop.append(stop)
 
-    async def create(request: Request) -> Response:
-        try:
-            new_repository = msgspec.json.decode(await request.body(), type=NewRepository)
-            await repositories.create(
-                new_repository.name, branch=new_repository.branch, fast_forward_only=new_repository.fast_forward_only
-            )
-        except msgspec.DecodeError as error:
-            return JSONResponse({"error": f'expected JSON like {{"name": "web"}}: {error}'}, status_code=400)
-        except client.RepositoryExistsError as error:
-            return JSONResponse({"error": str(error)}, status_code=409)
-        except client.GitError as error:
-            return JSONResponse({"error": str(error)}, status_code=400)
-        return JSONResponse(
-            {"name": new_repository.name, "clone_url": f"{gateway.url}/git/{new_repository.name}"}, status_code=201
-        )
-
-    async def list_repositories(_: Request) -> Response:
-        names = await asyncio.to_thread(repositories.names)
-        return JSONResponse([{"name": name, "clone_url": f"{gateway.url}/git/{name}"} for name in names])
-
     async def describe_ssh_server(_: Request) -> Response:
         try:
             description = await ssh.describe()
@@ -105,8 +75,6 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     http = SmartHttp(service)
     lfs = LfsApi(service)
     return [
-        Route(path="/git", endpoint=list_repositories),
-        Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX, writes_files=True),
         Route(
             path="/git-ssh",
             endpoint=describe_ssh_server,

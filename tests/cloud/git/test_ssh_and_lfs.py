@@ -435,7 +435,6 @@ async def test_no_change_succeeds_in_a_home_zone_before_the_backup_has_it(
         await git.commit(directory, "tool.bin", CONTENT)
         async with team.system.http(operator=True) as http:
             assert "is unknown" in (await http.put(f"/git/{name}.git/info/lfs/objects/{OID}", content=CONTENT)).text
-            assert "the outcome is unknown" in (await http.post("/git", json={"name": f"{name}-route"})).text
             for operation, status in (("CreateRepository", 500), ("GetRepository", 200)):
                 headers = {
                     "X-Amz-Target": f"CodeCommit_20150413.{operation}",

@@ -198,8 +198,6 @@ async def test_json_that_is_nested_too_deeply_is_a_client_error(
     response = await post(gateway, body, media, **(BINARY if media == "application/json" else {}))
     assert response.status_code in ((400,) if depth == 100_000 else (400, 422)), response.text
     assert response.json()["detail"]
-    created = await gateway.operator.post("/git", content=b'{"name": "web", "other": ' + deep + b"}")
-    assert created.status_code < 500
     await read_new_records(gateway, 0)
 
 
