@@ -7,14 +7,15 @@ import contextlib
 import heapq
 import operator
 import os
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from sixfold.bus import EARLIEST, Record, Start, TopicPartition, own_events, reader
 from sixfold.concurrency.backoff import Backoff
-from sixfold.concurrency.waits import Wait
+from sixfold.concurrency.waits import Wait, poll
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -91,6 +92,17 @@ class History:
             return map(self.deployments.__getitem__, self._sort(group_id))
         by_group = map(self.iter_newest_first, filter(None, self._groups))
         return heapq.merge(*by_group, key=lambda deployment: deployment.created_at_ms, reverse=True)
+
+    def iter_changes(self, group_id: str) -> Iterator[DeploymentChanged]:
+        """Yields the deployments of a group, newest first. Those for instances that joined change no revision."""
+        return (deployment for deployment in self.iter_newest_first(group_id) if deployment.creator != model.JOIN)
+
+    def find_rollback_target(self, bad: DeploymentChanged) -> DeploymentChanged | None:
+        """Returns the last deployment before `bad` that has succeeded with another revision."""
+        earlier = (other for other in self.iter_newest_first(bad.group_id) if other.number <= bad.number)
+        return next(
+            (other for other in earlier if other.status == model.SUCCEEDED and other.artifact != bad.artifact), None
+        )
 
     def iter_after(self, group_id: str, key: str) -> Iterator[tuple[str, DeploymentChanged]]:
         """Yields the deployments of a group or of all groups, each with a key for paging. Starts after `key`."""
@@ -190,6 +202,49 @@ async def signal(
         rollback=rollback,
     )
     await Publisher(process.require_bus(), source=source, clock=process.clock).publish(event)
+
+
+class Outcome(NamedTuple):
+    """The state of a deployment after a request has taken effect, or after it has ended without that."""
+
+    deployment: DeploymentChanged
+    is_wanted: bool
+    rollback_status: str
+    """Empty if it has no rollback."""
+
+    @property
+    def is_rolling_back(self) -> bool:
+        return self.rollback_status not in ("", *model.ENDED)
+
+    @property
+    def has_failed(self) -> bool:
+        return not self.is_wanted or self.rollback_status in (model.FAILED, model.STOPPED)
+
+
+async def wait_for_outcome(
+    process: Process, deployment_id: str, is_wanted: Callable[[DeploymentChanged], bool], timeout_s: float
+) -> Outcome | None:
+    """Waits until a deployment is in a wanted state or has ended, and then for the end of its rollback.
+
+    It returns what is known after `timeout_s`, and immediately if no worker runs. None means no effect so far.
+    """
+
+    async def read_outcome() -> Outcome | None:
+        states = (await read_history(process)).deployments
+        deployment = states.get(deployment_id)
+        if deployment is None or not (is_wanted(deployment) or deployment.status in model.ENDED):
+            return None
+        rollback = states.get(deployment.rollback_id)
+        status = rollback.status if rollback else model.QUEUED
+        return Outcome(deployment, is_wanted(deployment), status if deployment.rollback_id else "")
+
+    async def is_final() -> bool:
+        outcome = await read_outcome()
+        return outcome is not None and not outcome.is_rolling_back
+
+    if await process.require_bus().list_members("deploy.step"):
+        await poll(process.clock, is_final, timeout_s)
+    return await read_outcome()
 
 
 class Target(msgspec.Struct, kw_only=True):

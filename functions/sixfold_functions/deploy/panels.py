@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from sixfold.dashboard import blocks
@@ -98,24 +98,18 @@ async def _describe(view: View, deployment: DeploymentChanged) -> dict[str, Cell
 
 async def _report_outcome(view: View, deployment_id: str, *wanted: str) -> Note:
     """Waits until a deployment has a status in `wanted`, or has ended. Then it waits for its rollback, if it has one."""
-
-    async def read_outcome() -> Note | None:
-        states = (await client.read_history(view.process)).deployments
-        deployment = states.get(deployment_id)
-        if deployment is None or deployment.status not in (*wanted, *model.ENDED):
-            return None
-        cells: list[Cell] = [_link_deployment(deployment_id), blocks.status(deployment.status), deployment.reason]
-        is_good = deployment.status in wanted
-        if deployment.rollback_id:
-            rollback = states.get(deployment.rollback_id)
-            if rollback is None or rollback.status not in model.ENDED:
-                return None
-            cells += [_link_deployment(rollback.deployment_id, "Its rollback"), blocks.status(rollback.status)]
-            is_good &= rollback.status == model.SUCCEEDED
-        return Note(cells, "good" if is_good else "bad")
-
-    pending = Note(["The request is stored, and has not ended yet.", _link_deployment(deployment_id)], "warning")
-    return await view.wait_for(read_outcome) or pending
+    outcome = await client.wait_for_outcome(
+        view.process, deployment_id, lambda state: state.status in wanted, view.outcome_wait_s
+    )
+    if outcome is None:
+        return Note(["The request is stored, and has not ended yet.", _link_deployment(deployment_id)], "warning")
+    deployment = outcome.deployment
+    cells: list[Cell] = [_link_deployment(deployment_id), blocks.status(deployment.status), deployment.reason]
+    if deployment.rollback_id:
+        cells += [_link_deployment(deployment.rollback_id, "Its rollback"), blocks.status(outcome.rollback_status)]
+    if outcome.has_failed:
+        return Note(cells, "bad")
+    return Note(cells, "warning" if outcome.is_rolling_back else "good")
 
 
 async def _build_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
@@ -146,29 +140,28 @@ async def _build_actions(view: View, history: client.History, deployment: Deploy
         question = "Stop this deployment? Instances that have the new revision keep it."
         actions.append(view.action("Stop", stop, about=about, confirm=question, tone="bad"))
     if deployment.blue_green or not model.is_repair(deployment):  # it cannot be rolled back
-        good = (other.revision for other in _iter_changes(history, deployment) if other.status == model.SUCCEEDED)
-        about = {**about, "Last good revision": Code(next(good, "none"))}
-        question = "Stop this deployment? The last good revision serves again."
+        changes = history.iter_changes(deployment.group_id)
+        good = (other.revision for other in changes if other.status == model.SUCCEEDED)
+        last_good = next(good, "")
+        about = {**about, "Last good revision": Code(last_good)}
+        if deployment.blue_green:
+            question = "Stop this deployment? The old instances get all traffic again."
+        elif last_good:
+            question = "Stop this deployment? The last good revision serves again."
+        else:
+            question = "Stop this deployment? No revision has succeeded in this group, so none can be restored."
         stop_and_roll_back = functools.partial(stop, roll_back=True)
         actions.append(view.action("Stop and roll back", stop_and_roll_back, about=about, confirm=question, tone="bad"))
     return actions
 
 
-def _iter_changes(history: client.History, deployment: DeploymentChanged) -> Iterator[DeploymentChanged]:
-    """Yields the deployments of the same group, newest first. Those for instances that joined change no revision."""
-    return (other for other in history.iter_newest_first(deployment.group_id) if other.creator != model.JOIN)
-
-
 async def _build_rollback_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
     """Returns the button that deploys the previous revision again, if `deployment` is the newest of its group."""
-    newest_first = _iter_changes(history, deployment)
     deployment_id = deployment.deployment_id
-    if model.is_repair(deployment) or next(newest_first, deployment).deployment_id != deployment_id:
+    newest = next(history.iter_changes(deployment.group_id), deployment)
+    if model.is_repair(deployment) or newest.deployment_id != deployment_id:
         return []
-    last_good = next(
-        (other for other in newest_first if other.status == model.SUCCEEDED and other.artifact != deployment.artifact),
-        None,
-    )
+    last_good = history.find_rollback_target(deployment)
     # The call names the group. If it was deleted, another group may have its name.
     has_group = deployment.group_id in (await catalog.read(view.process)).groups
     if last_good is None or not has_group or not await _is_allowed(view, "CreateDeployment", deployment):

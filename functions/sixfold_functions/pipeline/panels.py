@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import (
@@ -29,7 +29,7 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import catalog, client, model, routes, triggers, work
+from sixfold_functions.pipeline import catalog, client, definition, model, routes, triggers, work
 from sixfold_functions.pipeline.build import logs
 from sixfold_functions.pipeline.model import Execution
 
@@ -135,35 +135,48 @@ async def _may_read_branch(view: View, repository: str) -> bool:
     return await view.is_allowed("codecommit:GetBranch", git.arn(repository), context=tags)
 
 
-async def _describe_sources(view: View, name: str) -> dict[str, Cell]:
-    """Returns the commit that a new execution would take from each branch."""
+class _Head(NamedTuple):
+    repository: str
+    branch: str
+    commit: str
+    subject: str
+
+
+async def _read_heads(view: View, name: str) -> dict[str, _Head]:
+    """Returns the commit that a new execution would take from each branch, by the name of its source action."""
     pipeline_catalog = await catalog.read(view.process)
     repositories = await view.process.resources.get(git.open_repositories)
-    sources = [(name, "")]
+    sources = {definition.SOURCE: (name, "")}
     if is_from_api := pipeline_catalog.is_from_api(name):
         actions = pipeline_catalog.declarations[name].stages[0].actions
-        sources = [triggers.resolve_source(pipeline_catalog, repositories, action) for action in actions]
-    facts: dict[str, Cell] = {}
-    for repository, branch in sources:
+        sources = {action.name: triggers.resolve_source(pipeline_catalog, repositories, action) for action in actions}
+    heads = {}
+    for action_name, (repository, branch) in sources.items():
         with contextlib.suppress(git.GitError):  # the execution reports a source that does not exist
             if is_from_api and not await _may_read_branch(view, repository):
                 continue
             ref = branch or repositories.read_default_branch(repository)
             [head] = await asyncio.to_thread(repositories.log, repository, f"refs/heads/{ref}", entries_max=1)
-            facts[f"{repository}, {ref}"] = _format_commit(head.commit, head.subject)
-    return facts
+            heads[action_name] = _Head(repository, ref, head.commit, head.subject)
+    return heads
 
 
 async def _build_start_actions(view: View, name: str) -> list[Action]:
     if not await _is_allowed(view, "StartPipelineExecution", name):
         return []
+    heads = await _read_heads(view, name)
 
     async def start(_text: str) -> Note:
-        response = await view.call("codepipeline", "StartPipelineExecution", name=name)
+        pins = {
+            source: triggers.format_head(head.repository, head.branch, head.commit) for source, head in heads.items()
+        }
+        response = await view.call("codepipeline", "StartPipelineExecution", name=name, heads=pins)
         return await _report_status(view, name, response["pipelineExecutionId"], "has started.")
 
-    about = {"Pipeline": name, **await _describe_sources(view, name)}
-    return [view.action("Run", start, about=about, confirm=f"Run {name} with its newest sources?")]
+    commits = {
+        f"{head.repository}, {head.branch}": _format_commit(head.commit, head.subject) for head in heads.values()
+    }
+    return [view.action("Run", start, about={"Pipeline": name, **commits}, confirm=f"Run {name} with these sources?")]
 
 
 async def _build_stop_actions(view: View, name: str, summary: Any) -> list[Action]:

@@ -104,8 +104,10 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
     repository, branch = triggers.resolve_source(await catalog.read(process), repositories, work.action)
     if not repository:
         raise ConfigurationError("the repository is not connected; see `sixfold pipeline connections create --help`")
+    revision = work.revision.removeprefix(triggers.format_head(repository, branch))
+    is_pinned_head = revision != work.revision
     # A role can trust a branch. A commit that the caller chose may not be on it, so that commit gets no ref.
-    ref = "" if work.revision else f"refs/heads/{branch}"
+    ref = "" if revision and not is_pinned_head else f"refs/heads/{branch}"
     if work.origin is None:  # not started by a push; the role may trust only the branch
         work = msgspec.structs.replace(work, concurrency_group=ref)
     if work.action.provider == "CodeCommit":
@@ -118,9 +120,7 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
     origin = work.origin
     if origin is None or (origin.repository, origin.commit) != (repository, work.revision):
         try:
-            origin = await asyncio.to_thread(
-                triggers.resolve_origin, repositories, repository, work.revision or ref, ref
-            )
+            origin = await asyncio.to_thread(triggers.resolve_origin, repositories, repository, revision or ref, ref)
         except git.GitError as error:
             errors.raise_if_transient(error)
             return work.build_report(FAILED, str(error), error_code="RevisionUnavailable")

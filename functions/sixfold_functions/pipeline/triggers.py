@@ -365,6 +365,14 @@ def describe(filters: GitConfiguration) -> str:
     return " and ".join(dict.fromkeys(parts))[:1000] or "`sixfold pipeline run` only"
 
 
+def format_head(repository: str, branch: str, commit: str = "") -> str:
+    """Returns a revision for a commit that Sixfold has read from a branch. It keeps the trust that the branch has.
+
+    No caller of the API can write one: a revision must be hexadecimal there.
+    """
+    return f"{repository}:{branch}:{commit}"
+
+
 async def start(
     process: Process,
     name: str,
@@ -376,11 +384,13 @@ async def start(
     variables: Mapping[str, str] | None = None,
     revisions: Mapping[str, str] | None = None,
     ref: str = "",
+    heads: Mapping[str, str] | None = None,
 ) -> PipelineTriggered:
     """Returns the request that starts a pipeline manually. Raises UsageError.
 
     A pipeline from `pipeline.yaml` runs for `ref` (a branch, a tag or a commit), whatever its trigger filters say.
     Without `ref`, it runs for `revisions["source"]`, or else for the default branch.
+    `heads` pins the branches of source actions to the results of `format_head`, so that a push changes nothing.
     """
     request = PipelineTriggered(
         pipeline=PipelineId(name),
@@ -394,19 +404,23 @@ async def start(
     pipeline_catalog = await catalog.read(process)
     if pipeline_catalog.is_from_api(name):
         sources = [action.name for action in pipeline_catalog.declarations[name].stages[0].actions]
-        return msgspec.structs.replace(request, revisions={sources[0]: ref, **request.revisions}) if ref else request
+        defaults = {sources[0]: ref} if ref else dict(heads or {})
+        return msgspec.structs.replace(request, revisions=defaults | request.revisions)
     repositories = await process.resources.get(git.open_repositories)
 
-    def load_origin() -> tuple[Origin, Declaration | str | None]:
+    def load_origin() -> Origin:
+        if head := (heads or {}).get(definition.SOURCE):
+            _, branch, commit = head.split(":")
+            return resolve_origin(repositories, name, commit, f"refs/heads/{branch}")
         revision = (
             ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
         )
         full_ref = _to_full_ref(revision, functools.partial(repositories.read_ref, name))
         repositories.resolve(name, revision)  # rejects a ref that could stand in for a commit
-        origin = resolve_origin(repositories, name, full_ref or revision, full_ref)
-        return origin, read_declaration(repositories, origin)
+        return resolve_origin(repositories, name, full_ref or revision, full_ref)
 
-    origin, declaration = await asyncio.to_thread(load_origin)
+    origin = await asyncio.to_thread(load_origin)
+    declaration = await asyncio.to_thread(read_declaration, repositories, origin)
     if declaration is None:
         raise UsageError(f"commit {origin.commit[:12]} of repository '{name}' has no {definition.FILE}; push one")
     if isinstance(declaration, str):

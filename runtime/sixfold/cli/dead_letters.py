@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
+import sys
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
@@ -15,8 +16,8 @@ from rich.table import Table
 from sixfold import bus, released
 from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
-from sixfold.cli.command import Markup, Result, command, styled
-from sixfold.concurrency.waits import Wait
+from sixfold.cli.command import Markup, Result, View, command, styled
+from sixfold.concurrency.waits import OUTCOME_WAIT_S, Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
@@ -74,7 +75,7 @@ async def show(
 
 
 NumbersArgument = Annotated[list[int] | None, typer.Argument(min=0, help="Numbers in `dlq list`; or use --all.")]
-AllOption = Annotated[bool, typer.Option("--all", help="All dead letters that were not handled yet.")]
+AllOption = Annotated[bool, typer.Option("--all", help="All that wait now, also those that you have not seen.")]
 
 
 @command(app)
@@ -93,6 +94,8 @@ async def redrive(
 ) -> Result:
     """Send dead letters back to the function that failed. Other functions do not get them again.
 
+    If the function runs, this waits up to 15 seconds, and shows which letters have returned.
+
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
     offsets = _select_offsets(function, numbers, include_all=include_all)
@@ -105,8 +108,11 @@ async def redrive(
                 progress=lambda count: wait.count(count, unit="sent"),
                 out_of_order=out_of_order,
             )
-    data = {"function": function, "redriven": result.sent, "looping": result.looping, "gone": result.missing}
-    data["incomplete"] = result.incomplete
+        with Wait(f"waiting until {function} has handled them"):
+            returned = await letters.wait_for_returned(result, OUTCOME_WAIT_S)
+    data: dict[str, Any] = {"function": function, "redriven": result.sent, "looping": result.looping}
+    data |= {"gone": result.missing, "incomplete": result.incomplete}
+    data["returned"] = None if returned is None else [listed.number for listed in returned]
     text = f"dead letters sent back to {function}: {len(result.sent)}"
     if result.looping:
         text += (
@@ -124,24 +130,59 @@ async def redrive(
             "other letters of theirs have expired, have failed too often, or lack their value"
             + ("" if include_all else "; for the last case, try --all")
         )
-    if result.sent and not out_of_order:
-        text += f"\n{dead_letters.ORDER_NOTE} `sixfold dlq list {function}` then shows it again."
-    return Result(data, text)
+    if returned is None:
+        outcome = f"{function} has not finished them yet; see `sixfold status {function}`. What fails is listed again."
+        return Result(data, [text, outcome])
+    views: list[View] = [text]
+    if result.sent:
+        views.append(f"{function} has handled {len(result.sent) - len(returned):,} of {len(result.sent):,}.")
+    if returned:
+        rows = [_build_row(listed.number, listed.letter, handled=False) for listed in returned[:_NUMBERS_MAX]]
+        views += [f"dead letters again: {len(returned):,}{_format_numbers(data['returned'])}", _render_table(rows)]
+    return Result(data, views)
 
 
 @command(app)
-async def delete(
-    ctx: typer.Context, function: FunctionArgument, numbers: NumbersArgument = None, include_all: AllOption = False
+def delete(
+    ctx: typer.Context,
+    function: FunctionArgument,
+    numbers: NumbersArgument = None,
+    include_all: AllOption = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    as_json: output.JsonOption = False,
 ) -> Result:
     """Delete dead letters: they are no longer listed or redriven. Their data stays in the topic.
 
+    In a terminal, --all first shows their errors and asks. Letters that arrive meanwhile stay.
+
     Example:  sixfold dlq delete pipeline.source 3 4
     """
-    offsets = _select_offsets(function, numbers, include_all=include_all)
-    async with _open_letters(ctx, function, offsets) as letters:
-        dropped = await letters.drop(offsets)
+    named = _select_offsets(function, numbers, include_all=include_all)
+    offsets = named
+    if include_all and not (yes or as_json) and sys.stdin.isatty() and output.console.is_terminal:
+        offsets, groups = base.run(_read_waiting(ctx, function))
+        if offsets:
+            output.console.print(_render_groups({function: groups}))
+            typer.confirm(f"Discard these dead letters ({len(offsets):,})?", abort=True, err=True)
+
+    async def drop() -> list[int]:
+        async with _open_letters(ctx, function, named) as letters:
+            return await letters.drop(offsets)
+
+    dropped = base.run(drop())
     text = f"dead letters discarded: {len(dropped)}{_format_numbers(dropped)}"
     return Result({"function": function, "dropped": dropped}, text)
+
+
+async def _read_waiting(ctx: typer.Context, name: str) -> tuple[set[int], ErrorGroups]:
+    """Returns the numbers of the unhandled dead letters of the function `name`, and their errors."""
+    numbers = set[int]()
+    groups = ErrorGroups()
+    async with _open_letters(ctx, name, None) as letters:
+        async for listed in letters.iter_letters():
+            numbers.add(listed.number)
+            groups.add(listed.number, listed.letter.error_type, listed.letter.error_message)
+    return numbers, groups
 
 
 def _format_numbers(numbers: list[int]) -> str:

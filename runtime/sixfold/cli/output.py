@@ -76,6 +76,12 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
     return cloud_event
 
 
+def format_type(cloud_event: dict[str, Any]) -> str:
+    """Returns the type of a result of `record_to_json` for people. JSON and text need no type: they are "plain"."""
+    is_plain = cloud_event["type"] == "unknown" and "decodeerror" not in cloud_event
+    return "plain" if is_plain else str(cloud_event["type"])
+
+
 def _format_number(value: Any) -> Any:
     """Keeps all digits of a number. JSON has no NaN and no Infinity, so they become text, as in Protobuf's JSON."""
     if isinstance(value, Number):
@@ -91,7 +97,7 @@ def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
     line.append(f"{record.topic}:{record.partition}:{record.offset} ", style="cyan")
     if record.key is not None:
         line.append(f"{escape_control(cloud_event['partitionkey'])} ", style="magenta")
-    line.append(f"{escape_control(cloud_event['type'])} ", style="bold")
+    line.append(f"{escape_control(format_type(cloud_event))} ", style="bold")
     if "data" in cloud_event:
         line.append(escape_control(msgspec.json.encode(cloud_event["data"]).decode()))
     elif "tombstone" in cloud_event:

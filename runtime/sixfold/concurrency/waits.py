@@ -5,9 +5,17 @@ Code that may take long declares a `Wait`. That prints nothing; `sixfold.cli.pro
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Self
+
+from sixfold.clock import Clock
+
+OUTCOME_WAIT_S = 15.0
+"""How long a button or a short command waits for its outcome. A worker may need five seconds to find a retry topic."""
+_POLL_S = 0.1
 
 _current: dict[Wait, None] = {}
 """An ordered set."""
@@ -57,3 +65,13 @@ class Wait:
 def list_current() -> list[Wait]:
     """Returns the current waits, oldest first."""
     return list(_current)
+
+
+async def poll[T](clock: Clock, read: Callable[[], Awaitable[T | None]], timeout_s: float) -> T | None:
+    """Calls `read` until it returns a true value, and returns that. Returns None after `timeout_s`."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not (result := await read()):
+                await clock.sleep(_POLL_S)
+            return result
+    return None

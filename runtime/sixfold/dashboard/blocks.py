@@ -80,7 +80,7 @@ class Code(_Tagged):
 
 
 class Action(_Tagged):
-    """A button on a dashboard page. Create it only with the method `View.action` or `View.bulk_action`."""
+    """A button on a dashboard page. Create it only with a method of `View`, such as `View.action`."""
 
     id: str
     label: str
@@ -91,6 +91,8 @@ class Action(_Tagged):
     text: str = ""
     rows: Sequence[str] | None = None
     """For a button of a table: the name of each row's object. It is empty if the button does not apply to the row."""
+    has_key: bool = False
+    """Whether its dialog also has a field for the key of a record."""
 
 
 type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None

@@ -6,7 +6,6 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sixfold.bus.base import TopicPartition
 from sixfold.dashboard.blocks import Action, Cell, Note, Time, Tone, link, shorten
 from sixfold.dashboard.panel import View
 from sixfold.dashboard.records import DeadLetterStore
@@ -41,11 +40,6 @@ def _describe(listed: ListedDeadLetter) -> str:
     return (
         f"#{listed.number} from {letter.topic}:{letter.partition}:{letter.offset}, {format_error(letter, 80)}.{batch}"
     )
-
-
-def _identify_record(letter: DeadLetter) -> tuple[object, ...]:
-    """The events of timers have no offset."""
-    return letter.topic, letter.partition, letter.offset, letter.timestamp_ms, letter.key
 
 
 def _list_buttons(listed: ListedDeadLetter) -> tuple[_Button, ...]:
@@ -99,7 +93,6 @@ class LetterActions:
     async def _redrive(self, numbers: set[int], *, out_of_order: bool) -> Note:
         name = self._function.name
         async with self._store.open(self._function) as letters:
-            before = {listed.number: _identify_record(listed.letter) async for listed in letters.iter_letters()}
             result = await letters.redrive(numbers, out_of_order=out_of_order)
         unsent = len(result.looping) + len(result.missing) + len(result.incomplete)
         remarks: list[Cell] = []
@@ -107,13 +100,10 @@ class LetterActions:
             remarks.append(f"{unsent:,} failed too often or have lost their data; see `sixfold dlq redrive`.")
         if not result.sent:
             return Note(["Nothing was sent.", *remarks], "bad")
-        if not await self._view.wait_for(self._check_finished):
+        returned = await letters.wait_for_returned(result, self._view.outcome_wait_s)  # without the store's lock
+        if returned is None:
             text = f"Sent {len(result.sent):,} back, but {name} has not finished yet. What fails is listed again."
             return Note([text, *remarks, link("Lag", "functions", name=name, tab="lag")], "warning")
-        sent = {before.get(number) for number in result.sent}
-        async with self._store.open(self._function) as letters:
-            new = (listed async for listed in letters.iter_letters() if listed.number not in before)
-            returned = [listed async for listed in new if _identify_record(listed.letter) in sent]
         if returned:
             first = returned[0]
             remarks.append(
@@ -121,12 +111,3 @@ class LetterActions:
             )
         handled = f"{name} has handled {len(result.sent) - len(returned):,} of {len(result.sent) + unsent:,}."
         return Note([handled, *remarks], "bad" if remarks else "good")
-
-    async def _check_finished(self) -> bool | None:
-        """Returns True once the function has no retry left, and the dead letters of those retries can be read."""
-        bus = self._view.process.require_bus()
-        if any((await bus.lag(self._function.name, [self._function.retry_topic])).values()):
-            return None
-        partition = TopicPartition(self._function.dead_letter_topic, 0)
-        written = (await bus.written_offsets([partition]))[partition]
-        return (await bus.offsets(partition)).end >= written.end or None

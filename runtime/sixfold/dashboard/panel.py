@@ -6,8 +6,6 @@ and the calls appear in the audit trail.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import hashlib
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -21,6 +19,7 @@ from starlette.types import Message
 
 from sixfold import capability
 from sixfold.catalog import Catalog
+from sixfold.concurrency.waits import OUTCOME_WAIT_S, poll
 from sixfold.dashboard.blocks import Action, Cell, Note, Page, Tone
 from sixfold.gateway.aws import account, protocols
 from sixfold.gateway.aws.errors import AwsError
@@ -34,9 +33,6 @@ _CONTINUATION_FIELDS = ("nextToken", "NextToken", "NextMarker", "Marker")
 
 TEXT_CHARS_MAX = 10_000
 """Maximum length of the text that a person types for an action."""
-OUTCOME_WAIT_S = 15.0
-"""How long an action waits for its outcome. A worker may need five seconds to find a new retry topic."""
-_OUTCOME_POLL_S = 0.1
 
 ActionCallback = Callable[[str], Awaitable[object]]
 """Carries out an action. It gets the text that the person typed.
@@ -50,6 +46,7 @@ class Click(msgspec.Struct):
 
     action: str
     text: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    key: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
     rows: frozenset[str] = frozenset()
     """For a button of a table: the rows that the dialog listed."""
 
@@ -124,6 +121,13 @@ class View:
         action_id = self._offer(label, facts, lambda click: run(click.text))
         return Action(action_id, label, facts, confirm or f"{label}?", prompt, tone, text)
 
+    def record_action(
+        self, label: str, run: Callable[[str, str], Awaitable[object]], *, about: Mapping[str, Cell], confirm: str
+    ) -> Action:
+        """Like `action`, but the dialog asks for the key and the value of a record, and `run` gets both."""
+        action_id = self._offer(label, about, lambda click: run(click.key, click.text))
+        return Action(action_id, label, dict(about), confirm, "Value", has_key=True)
+
     def bulk_action[T](
         self,
         label: str,
@@ -158,14 +162,14 @@ class View:
         self.offered[action_id] = on_click
         return action_id
 
+    @property
+    def outcome_wait_s(self) -> float:
+        """How long an action may wait for its outcome."""
+        return OUTCOME_WAIT_S
+
     async def wait_for[T](self, read_outcome: Callable[[], Awaitable[T | None]]) -> T | None:
-        """Calls `read_outcome` until it returns a result. Returns None if there is none within `OUTCOME_WAIT_S`."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OUTCOME_WAIT_S):
-                while (outcome := await read_outcome()) is None:
-                    await self.process.clock.sleep(_OUTCOME_POLL_S)
-                return outcome
-        return None
+        """Calls `read_outcome` until it returns a result. Returns None if there is none within `outcome_wait_s`."""
+        return await poll(self.process.clock, read_outcome, self.outcome_wait_s)
 
     async def call(self, name: str, operation: str, /, *, region: str = account.REGION, **parameters: Any) -> Any:
         """Calls an operation of the AWS service `name`, with parameters and a result as in boto3. Raises AwsError."""

@@ -88,9 +88,10 @@ async def read_newest(process: Process, partitions: Sequence[TopicPartition], co
 
 
 async def record_to_json(process: Process, record: Record) -> dict[str, Any]:
-    """Returns a record as `sixfold tail --json` prints it. Encrypted fields stay encrypted."""
+    """Returns a record as `sixfold tail --json` prints it, with a type for people. Encrypted fields stay encrypted."""
     await schema.load_record_schema(process, record)
-    return output.record_to_json(record, process.registry)
+    event = output.record_to_json(record, process.registry)
+    return event | {"type": output.format_type(event)}
 
 
 def format_code(value: object) -> Code:

@@ -8,15 +8,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import get_args
 
 from sixfold import clock as clocks
-from sixfold import errors, times
-from sixfold.dashboard import blocks, records
+from sixfold import encryption, errors, times
+from sixfold.dashboard import blocks, publishing, records
 from sixfold.dashboard.blocks import Bar, Block, Cell, Link, Note, Page, Status, Table, Time, Tone, Track, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.dashboard.time_axis import TimeAxis
+from sixfold.gateway import events_api
+from sixfold.gateway.problems import Problem
 from sixfold.workflows import client, store, timeline
 from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError
+from sixfold.workflows.functions import WorkflowFunction
 from sixfold.workflows.store import RunInfo
 from sixfold.workflows.timeline import Span
+from sixfold_events import json_format
+from sixfold_events.errors import EventDataError
 
 NAME = "workflows"
 RUNS_MAX = 50
@@ -144,7 +149,7 @@ async def _send(
     try:
         if not await send():
             return Note(f"{name} has changed meanwhile, so nothing was done.", "bad")
-    except (RunNotResumableError, client.RunNotFoundError) as error:
+    except (RunNotResumableError, client.RunNotFoundError, client.RunEndedError) as error:
         return Note(f"Nothing was done: {error}.", "bad")
     info = await view.wait_for(control.describe)
     if info is None:
@@ -178,6 +183,9 @@ async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) ->
         "Result": _format_value(info.result),
         **{f"State {blocks.shorten(name)}": records.format_code(value) for name, value in info.state.items()},
     }
+    if info.status == "running":
+        awaited = dict.fromkeys(info.waiting.signals)
+        facts["Signals"] = [await _render_signal(view, workflow, run, signal) for signal in awaited]
     page_blocks: list[Block] = [blocks.DescriptionList("", facts)]
     if spans := timeline.build_spans(run):
         page_blocks.append(await asyncio.to_thread(_build_timeline, view, workflow.name, info, spans))
@@ -190,8 +198,9 @@ async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) ->
     return Page(blocks.shorten(run_id), page_blocks, _to_status(info.status), trail, (), actions, refresh_s)
 
 
-def _build_actions(view: View, workflow: str, control: client.RunControl, info: RunInfo) -> list[blocks.Action]:
-    about: dict[str, Cell] = {
+def _describe(workflow: str, info: RunInfo) -> dict[str, Cell]:
+    """Returns the facts by which a dialog names a run."""
+    return {
         "Workflow": workflow,
         "Run": info.id,
         "Status": _to_status(info.status),
@@ -199,6 +208,47 @@ def _build_actions(view: View, workflow: str, control: client.RunControl, info: 
         "Ended": Time(info.ended_ms) if info.has_ended else None,
         "Trace": blocks.Code(info.correlation_id),
     }
+
+
+async def _render_signal(view: View, workflow: client.WorkflowClient, run: store.StoredRun, signal: str) -> Cell:
+    """Returns a button that sends a signal for which a run waits, and a link to the signal's topic."""
+    function = view.context.catalog.functions.get(workflow.name)
+    declared = function.workflow if isinstance(function, WorkflowFunction) else None
+    classes = {cls.__event__.type: cls for cls in declared.signals} if declared else {}
+    cls = classes.get(signal) or await publishing.find_class(view, signal)
+    if cls is None:
+        return f"To send {blocks.shorten(signal)} here, name its code: `sixfold --app FILE up`."
+    topic = link(f"Topic {cls.__event__.topic}", "topics", name=cls.__event__.topic)
+    if declared is None or signal not in classes or encryption.has_encrypted_fields([cls]):
+        # Only the workflow's code can encode a message for its inbox, and only `POST /events` encrypts.
+        can_publish = view.has_route(events_api.PATH)
+        return [publishing.build_event_action(view, cls, run.info.id), topic] if can_publish else topic
+    handle = client.RunHandle(workflow, declared, run.info.id)
+
+    async def send(data: str) -> bool:
+        try:
+            await handle.signal(json_format.decode(cls, data.encode()))
+        except (EventDataError, errors.UsageError, errors.PermanentError) as error:
+            raise Problem(422, str(error)) from None
+        return True
+
+    # A run can wait for the same type again, for example for a second approval.
+    count = sum(entry.kind == "signal" and entry.name == signal for entry in run.entries)
+    about = _describe(workflow.name, run.info)
+    about |= {"Signal": signal, "Sent before": count, "Restarts": run.info.restarts or None}
+    action = view.action(
+        f"Send {signal}",
+        lambda data: _send(view, handle, lambda: send(data), "completed"),
+        about=about,
+        confirm="Send this signal? Only this run gets it, and it is not published to its topic.",
+        prompt=publishing.PROMPT,
+        text=publishing.format_sample(cls, declared.by[cls], run.info.id),
+    )
+    return [action, topic]
+
+
+def _build_actions(view: View, workflow: str, control: client.RunControl, info: RunInfo) -> list[blocks.Action]:
+    about = _describe(workflow, info)
 
     def offer(label: str, send: Callable[[], Awaitable[bool]], confirm: str, tone: Tone) -> blocks.Action:
         wanted: store.Status = "completed" if label == "Resume" else "cancelled"

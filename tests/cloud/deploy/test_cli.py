@@ -34,6 +34,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 CREATE = ("create", "--group", "production", "--application", "web", "--directory")
 
 
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No outcome depends on the machine's speed."""
+    monkeypatch.setattr("sixfold_functions.deploy.cli.main.OUTCOME_WAIT_S", 100.0)
+
+
 async def run_ok(system: System, *args: str | Path) -> str:
     return await asyncio.to_thread(Sixfold(system.data_dir).run_ok, "deploy", *map(str, args))
 
@@ -168,15 +174,18 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     create = ("create", "--group", "tagged", "--application", "web", "--repository", "web", "--commit", commit[:8])
     name = (await run_json(system, *create, "--no-wait"))["deployment_id"]
     await system.wait_for_state(name, lambda deployment: deployment.status == "InProgress")
-    await run_ok(system, "pause", name)
-    await system.wait_for_state(name, lambda deployment: deployment.paused)
+    assert f"{name} is paused" in await run_ok(system, "pause", name)
     (tmp_path / commit).touch()
     await system.wait_for_state(name, lambda deployment: deployment.targets == {"Succeeded": 1, "Pending": 1})
-    await run_ok(system, "resume", name)
+    assert (await run_json(system, "resume", name))["status"] in ("InProgress", "Succeeded")
     changes = [json.loads(line) for line in (await run_ok(system, "show", "--follow", name, "--json")).splitlines()]
     assert (changes[-1]["revision"], changes[-1]["targets"]) == (commit, {"Succeeded": 2})
 
-    assert (await run_json(system, "rollback", name))["revision"] == "first"
+    third = await system.deploy("third", hooks(AfterInstall="true"), group="tagged", revision="third")
+    assert f"but {third.deployment_id} (revision third" in " ".join(
+        (await run_failing(system, "rollback", name)).split()
+    )
+    assert (await run_json(system, "rollback", name, "--force"))["revision"] == "first"
     assert [(system.directory(instance) / "root" / "has").read_text() for instance in ("p-1", "p-2")] == ["first\n"] * 2
     await run_ok(system, "groups", "delete", "web", "tagged")
     assert "tagged" not in await run_ok(system, "groups", "list")
@@ -229,8 +238,7 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     )
     started = json.loads(await run_ok(system, *group, write_files(tmp_path / "hangs", files), "--json", "--no-wait"))
     pid = await wait_for_pid(system.directory("h-1") / "root" / "pid")
-    await run_ok(system, "stop", started["deployment_id"])
-    assert (await system.wait_for_finish(started["deployment_id"])).status == "Stopped"
+    assert "was stopped: stopped by an operator" in await run_ok(system, "stop", started["deployment_id"])
     await eventually(lambda: not Path(f"/proc/{pid}").exists(), "the script was ended")
     assert "has already ended: Stopped" in await run_failing(system, "pause", started["deployment_id"])
 

@@ -127,7 +127,7 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
 
 
 @pytest.mark.slow
-def test_approve_needs_the_number_of_an_execution_that_is_not_the_newest(sixfold: Sixfold, tmp_path: Path) -> None:
+def test_a_command_needs_the_number_of_an_execution_that_is_not_the_newest(sixfold: Sixfold, tmp_path: Path) -> None:
     gate = "version: 1\nstages: [{name: release, actions: [{name: gate, category: Approval}]}]"
     commit = push(sixfold, tmp_path, "gated", gate)
     eventually_sync(lambda: "approve" in sixfold.run("pipeline", "show", "gated").stdout, "the approval is requested")
@@ -135,6 +135,10 @@ def test_approve_needs_the_number_of_an_execution_that_is_not_the_newest(sixfold
     for options in ((), ("--reject",)):
         error = normalize_spaces(sixfold.run_failing("pipeline", "approve", "gated", *options, code=2))
         assert (f"gated/1 ({commit[:12]}" in error, "gated/2" in error) == (True, True)
+    sixfold.run_ok("pipeline", "stop", "gated")
+    assert "write gated/1" in normalize_spaces(sixfold.run_failing("pipeline", "stop", "gated", code=2))
+    sixfold.run_ok("pipeline", "run", "gated", "--no-wait")
+    assert "write gated/2" in normalize_spaces(sixfold.run_failing("pipeline", "retry", "gated", code=2))
     assert sixfold.json("pipeline", "approve", "gated/1")["status"] == "Succeeded"
 
 

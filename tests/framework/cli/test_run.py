@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import pty
 import re
 import signal
 import subprocess
@@ -154,6 +155,10 @@ def test_status_follows_a_detached_module_until_its_parent_is_killed(
         sixfold.run("down")
 
 
+NO_OUTCOME = {"looping": [], "gone": [], "incomplete": [], "returned": None}
+"""The rest of a redrive's result while no worker runs."""
+
+
 @pytest.mark.slow
 @pytest.mark.integrity
 def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold, app: list[str]) -> None:
@@ -174,7 +179,7 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     assert "dlq list" in sixfold.run_failing(*app, "dlq", "show", "accept", "7", code=2)
     assert "no unhandled dead letter 7" in sixfold.run_failing(*app, "dlq", "redrive", "accept", "7", code=2)
     redriven = sixfold.json("dlq", "redrive", "accept", "--all")
-    assert redriven == {"function": "accept", "redriven": [0], "looping": [], "gone": [], "incomplete": []}
+    assert redriven == {"function": "accept", "redriven": [0], **NO_OUTCOME}
     assert sixfold.json(*app, "dlq", "list") == []
     assert "it was redriven or discarded since" in sixfold.run_ok(*app, "dlq", "show", "accept", "0")
     assert "nothing to run" in sixfold.run_failing("run", code=2)
@@ -193,6 +198,51 @@ def build_dead_letter(record: bus.Record, function: str, topic: str) -> bus.NewR
     return dead_letters.to_dead_letter(declared, record, 2, ValueError("down"))
 
 
+@pytest.mark.slow
+def test_a_redrive_shows_the_letters_that_have_returned(
+    sixfold: Sixfold, app: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sixfold.cli.dead_letters.OUTCOME_WAIT_S", 100.0)  # no outcome depends on the machine's speed
+    sixfold.rewrite(sixfold.app.read_text().replace("< 0:", "< 0 and order.note not in __import__('os').environ:"))
+    for name, note in (("o-1", "NEVER"), ("o-2", "FIXED")):
+        data = json.dumps({"order_id": name, "amount_cents": -5, "note": note})
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", data)
+    with running(sixfold, *app, "run", ready="ready"):
+        eventually_sync(lambda: len(sixfold.json("dlq", "list")) == 2, "both have failed")
+    sixfold.run_ok(*app, "topics", "create", "accept.retry")
+    monkeypatch.setenv("FIXED", "1")
+    with running(sixfold, *app, "run", ready="ready"):
+        shown = " ".join(sixfold.run_ok(*app, "dlq", "redrive", "accept", "--all").split())
+        assert "accept has handled 1 of 2. dead letters again: 1 (2)" in shown
+        assert "PermanentError" in shown
+        assert sixfold.json(*app, "dlq", "redrive", "accept", "2")["returned"] == [3]
+
+
+@pytest.mark.slow
+def test_delete_all_takes_only_the_letters_that_it_has_shown_in_a_terminal(sixfold: Sixfold) -> None:
+    def add_letter(offset: int) -> None:
+        letter = build_dead_letter(bus.Record("orders", 0, offset, 1, None, b"!", []), "f", "f.dlq")
+        sixfold.create_topics(bus.TopicSpec(name=letter.topic, partitions=1), records=[letter])
+
+    add_letter(0)
+    add_letter(1)
+    terminal, slave = pty.openpty()
+    command = [sys.executable, "-m", "sixfold", "--data-dir", sixfold.data_dir, "dlq", "delete", "f", "--all"]
+    with (
+        subprocess.Popen(command, stdin=slave, stdout=slave, stderr=slave) as process,
+        open(terminal, "r+b", 0) as screen,
+    ):
+        os.close(slave)
+        shown = b""
+        while b"[y/N]" not in shown:
+            shown += screen.read(4096)
+        assert (b"down" in shown, b"letters (2)" in shown) == (True, True)
+        add_letter(2)
+        screen.write(b"y\n")
+        assert process.wait() == 0
+    assert sixfold.json("dlq", "delete", "f", "--all")["dropped"] == [2], "a script is not asked"
+
+
 def test_a_redrive_needs_the_code_of_a_function_that_no_worker_has_reported(sixfold: Sixfold) -> None:
     letter = build_dead_letter(bus.Record("orders", 2, 7, 1, None, b"!", []), "f", "f.dlq")
     sixfold.create_topics(bus.TopicSpec(name=letter.topic), records=[letter])
@@ -207,7 +257,7 @@ def test_dead_letters_of_an_event_source_mapping_can_be_redriven(sixfold: Sixfol
     [row] = sixfold.json("dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("u-1", "orders", 7)
     redriven = sixfold.json("dlq", "redrive", "u-1", "--all")
-    assert redriven == {"function": "u-1", "redriven": [0], "looping": [], "gone": [], "incomplete": []}
+    assert redriven == {"function": "u-1", "redriven": [0], **NO_OUTCOME}
     assert json.loads(sixfold.run_ok("tail", "u-1.retry", "--json"))["partition"] == 2, "in the partition of its number"
 
 
@@ -250,7 +300,9 @@ def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold,
     assert "only in orders:0:9 (it takes 9 bytes), which no longer has it" in second
     output = " ".join(sixfold.run_ok(*app, "dlq", "redrive", "accept", "--all").split())
     assert "letters sent back to accept: 1; 1 cannot be sent (1)" in output
+    assert "accept has not finished them yet" in output
     assert json.loads(sixfold.run_ok("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
+    assert ' plain {"id":"o-1"}' in sixfold.run_ok("tail", "orders")
 
 
 @pytest.mark.slow

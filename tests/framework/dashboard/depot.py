@@ -22,6 +22,19 @@ class Signed(Event, topic="depot.signed", type="depot.signed", key="parcel"):
     parcel: str
 
 
+class Lost(Event, topic="depot.desk", type="depot.lost", key="parcel"):
+    parcel: str
+
+
+class Found(Event, topic="depot.desk", type="depot.found", key="parcel"):
+    parcel: str
+
+
+@function(on=[Lost, Found], name="desk")
+async def desk(report: Lost | Found, ctx: Context) -> None:
+    pass
+
+
 @function(on=Scanned, name="track", ordering="key")
 async def track(scanned: Scanned, ctx: Context) -> None:
     if scanned.parcel in BROKEN:
@@ -40,4 +53,6 @@ async def deliver(sent: Sent, run: Run) -> None:
     await run.step(load, sent.parcel)
     if sent.parcel in BROKEN and sent.parcel.startswith("stuck"):
         raise RuntimeError("a bug")
+    if sent.parcel.startswith("valuable"):
+        await run.receive(Signed)
     await run.receive(Signed)

@@ -55,12 +55,21 @@ class Person(NamedTuple):
         self.loop.call(self.browser.click, label, within)
         return str(self.run("document.querySelector('dialog[open]').innerText"))
 
-    def confirm(self, text: str | None = None) -> Outcome:
+    def confirm(self, text: str | None = None, key: str | None = None) -> Outcome:
         """Confirms the open dialog, and waits for the outcome."""
-        if text is not None:
-            self.run(f"document.querySelector('dialog textarea').value = {json.dumps(text)}")
-        self.run("document.querySelector('#confirm').click()")
+        self._submit(text, key)
         return Outcome(*self.loop.call(self.browser.wait_until, _OUTCOME))
+
+    def confirm_invalid(self, text: str, key: str | None = None) -> str:
+        """Confirms the open dialog with a text that is rejected. Returns the reason, which the dialog then shows."""
+        self._submit(text, key)
+        return str(self.loop.call(self.browser.wait_until, "document.querySelector('dialog[open] .note')?.textContent"))
+
+    def _submit(self, text: str | None, key: str | None) -> None:
+        for field, value in (("#text textarea", text), ("#key input", key)):
+            if value is not None:
+                self.run(f"document.querySelector('{field}').value = {json.dumps(value)}")
+        self.run("document.querySelector('#confirm').click()")
 
 
 @contextlib.contextmanager

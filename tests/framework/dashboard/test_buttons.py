@@ -6,6 +6,7 @@ and one Chromium. **Roll back** of a release is in test_releases.py, and **Promo
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,8 +22,10 @@ from tests.cloud.pipeline.cloud import Cloud, action, stage
 from tests.framework.cli.commands import Sixfold
 from tests.framework.dashboard import depot
 from tests.framework.dashboard.person import NOTHING_DONE, Person, sign_in
+from tests.support.records import read_all
 from tests.support.waiting import eventually_sync
 
+from sixfold.bus import Cleanup, Record, TopicSpec
 from sixfold.capability import Capability
 from sixfold.dashboard import panel
 from sixfold.publisher import Publisher
@@ -30,8 +33,11 @@ from sixfold.worker.dead_letters import DeadLetters
 from sixfold.workflows import client as workflows
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed
+from sixfold_functions.deploy import client as deployments
 from sixfold_functions.deploy import settings
 from sixfold_functions.kms.capability import capability as kms
+from sixfold_functions.pipeline import client as pipeline_client
+from sixfold_functions.pipeline import triggers
 from sixfold_functions.pipeline.capability import capability as pipelines
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
@@ -44,6 +50,8 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
         patch.setenv(settings.AGENT_TIMEOUT_VARIABLE, "3600")  # a deployment to a silent instance stays in progress
         patch.setattr(panel, "OUTCOME_WAIT_S", 100.0)  # no outcome depends on the machine's speed
         with running_cloud(Cloud, tmp_path_factory.mktemp("cloud") / "data", pipelines, kms, own) as running:
+            plain = [TopicSpec(name="notes"), TopicSpec(name="prices", cleanup=Cleanup.COMPACT), TopicSpec(name="old")]
+            running.loop.call(running.system.process.require_bus().create_topics, plain)
             yield running
 
 
@@ -56,6 +64,10 @@ def person(cloud: Cloud, tmp_path_factory: pytest.TempPathFactory) -> Iterator[P
 
 def publish(cloud: Cloud, *events: Event) -> None:
     cloud.loop.call(Publisher(cloud.system.process.require_bus(), source="/test").publish, *events)
+
+
+def read_records(cloud: Cloud, topic: str) -> list[Record]:
+    return cloud.loop.call(read_all, cloud.system.process.require_bus(), topic)
 
 
 LETTERS = "functions?name=track&tab=dead-letters"
@@ -146,12 +158,44 @@ def test_a_letters_buttons_take_that_letter_and_say_whether_it_returned(cloud: C
     person.reload("has no dead letter 999", "Sign out", "Topics")
 
 
-def test_publish_names_its_topic(cloud: Cloud, person: Person) -> None:
-    person.open("topics?name=depot.signed")
-    assert "depot.signed" in person.click("Publish depot.signed")
-    publish(cloud, depot.Signed(parcel="other"))
-    assert "Published to depot.signed" in person.confirm('{"parcel": "typed"}').text
-    assert {event.parcel for event in cloud.loop.call(cloud.system.events, depot.Signed)} >= {"other", "typed"}
+def test_publish_takes_the_type_that_it_names(cloud: Cloud, person: Person) -> None:
+    person.open("topics?name=depot.desk", "Publish depot.found")
+    dialog = person.click("Publish depot.lost")
+    assert ("depot.desk" in dialog, "depot.lost" in dialog, "depot.found" in dialog) == (True, True, False)
+    publish(cloud, depot.Found(parcel="other"))
+    person.see("other")
+    assert "Published to depot.desk" in person.confirm('{"parcel": "typed"}').text
+    records = read_records(cloud, "depot.desk")
+    assert {record.key: dict(record.headers)["ce_type"] for record in records} == {
+        b"other": b"depot.found",
+        b"typed": b"depot.lost",
+    }
+
+
+def test_a_plain_record_is_published_as_typed_to_the_topic_of_its_page(cloud: Cloud, person: Person) -> None:
+    def read(topic: str) -> list[tuple[bytes | None, bytes | None]]:
+        return [(record.key, record.value) for record in read_records(cloud, topic)]
+
+    person.open("topics?name=old")
+    person.click("Publish a record")
+    cloud.loop.call(cloud.system.process.require_bus().delete_topic, "old")
+    assert person.confirm("late").tone == "bad"
+
+    person.open("topics?name=prices")
+    assert "prices" in person.click("Publish a record")
+    assert "has no key" in person.confirm_invalid('{"cents": 5}')
+    assert "expected a value" in person.confirm_invalid("", key="tea")
+    assert "begins like JSON" in person.confirm_invalid('{"cents": 5')
+    assert "Published to prices" in person.confirm('{"cents": 5}').text
+    assert (read("prices"), read("notes")) == ([(b"tea", b'{"cents": 5}')], [])
+    person.see("plain")
+
+    person.open("topics?name=notes")
+    person.click("Publish a record")
+    assert person.confirm("[ä] a line").tone == "good"
+    assert read("notes") == [(None, "[ä] a line".encode())]
+    person.open("topics?name=track.dlq", "Last events")
+    assert "Publish a record" not in person.run("document.body.innerText")
 
 
 def read_statuses(cloud: Cloud, *run_ids: str) -> list[str]:
@@ -174,6 +218,7 @@ def start_runs(cloud: Cloud, status: str, *run_ids: str) -> None:
     [
         ("Cancel run", "running", "cancelled"),
         ("Terminate", "running", "cancelled"),
+        ("Terminate", "failed", "cancelled"),
         ("Resume", "failed", "running"),
         ("Resume", "stuck", "running"),
     ],
@@ -196,6 +241,27 @@ def test_a_runs_buttons_take_that_run_in_that_state(
     assert read_statuses(cloud, chosen, other) == [after, before]
 
 
+def test_a_signal_reaches_only_the_run_and_the_wait_that_were_shown(cloud: Cloud, person: Person) -> None:
+    start_runs(cloud, "running", "valuable-1", "valuable-2")  # each needs two signatures
+    person.open("workflows?name=deliver&run=valuable-1")
+    assert "valuable-1" in person.click("Send depot.signed")
+    publish(cloud, depot.Signed(parcel="valuable-1"))
+    person.see("received")
+    assert NOTHING_DONE in person.confirm().text
+    person.open("workflows?name=deliver&run=valuable-1")
+    person.click("Send depot.signed")
+    sample = person.run("document.querySelector('dialog textarea').value")
+    assert "expected 'valuable-1'" in person.confirm_invalid('{"parcel": "valuable-2"}')
+    assert "parcel" in person.confirm_invalid("{}")
+    assert person.confirm(sample) == ("good", "The run valuable-1 is now completed.")
+    assert read_statuses(cloud, "valuable-1", "valuable-2") == ["completed", "running"]
+    assert len(read_records(cloud, "depot.signed")) == 1
+
+    person.open("workflows?name=deliver&run=valuable-2")
+    person.loop.call(person.browser.click, "Topic depot.signed")
+    person.see("Publish depot.signed")
+
+
 def test_resume_takes_the_failed_runs_that_were_listed(cloud: Cloud, person: Person) -> None:
     start_runs(cloud, "failed", "north-1", "north-2", "south-1")
     person.open("workflows?name=deliver&status=failed&prefix=north")
@@ -209,7 +275,7 @@ def test_resume_takes_the_failed_runs_that_were_listed(cloud: Cloud, person: Per
 class Pipeline:
     """A pipeline with a source and an approval."""
 
-    def __init__(self, cloud: Cloud) -> None:
+    def __init__(self, cloud: Cloud, **fields: str) -> None:
         self.cloud = cloud
         self.repository = unique("repository")
         self.first = cloud.commit(self.repository, {"version": "1"})[:12]
@@ -217,7 +283,7 @@ class Pipeline:
         source = action(
             "source", "Source/CodeCommit", outputs="code", RepositoryName=self.repository, BranchName="main"
         )
-        self.name = cloud.create_pipeline(stage(source), stage(action("gate")), pipelineType="V2")
+        self.name = cloud.create_pipeline(stage(source), stage(action("gate")), pipelineType="V2", **fields)
         self.page = f"pipelines?name={self.name}"
 
     def _is_first_push_handled(self) -> bool:
@@ -279,6 +345,65 @@ def test_an_approval_names_its_commit_and_the_one_behind_it(
     pipeline.push()
     assert newer in person.confirm().text
     pipeline.wait_for("Succeeded", status, "InProgress")
+
+
+def test_the_page_of_an_execution_decides_on_that_execution(cloud: Cloud, person: Person) -> None:
+    pipeline = Pipeline(cloud, executionMode="PARALLEL")
+    eventually_sync(lambda: pipeline.list_executions() == [(pipeline.first, "InProgress")], "it has its source")
+    commits = [pipeline.first, pipeline.push(), pipeline.push()]
+    ids = [summary["pipelineExecutionId"] for summary in reversed(cloud.executions(pipeline.name))]
+
+    def click(label: str, index: int) -> None:
+        person.open(f"{pipeline.page}&execution={ids[index]}", commits[index])
+        dialog = person.click(label)
+        assert [commit for commit in commits if commit in dialog] == [commits[index]]
+
+    click("Reject", 0)
+    Sixfold(cloud.system.data_dir).run_ok("pipeline", "approve", f"{pipeline.name}/1")
+    assert NOTHING_DONE in person.confirm().text
+    click("Approve", 1)
+    pipeline.push()
+    assert "was approved" in person.confirm().text
+    pipeline.wait_for("Succeeded", "Succeeded", "InProgress", "InProgress")
+    click("Reject", 2)
+    assert "was rejected" in person.confirm().text
+    pipeline.wait_for("Succeeded", "Succeeded", "Failed", "InProgress")
+
+
+@pytest.mark.parametrize("is_from_file", [False, True])
+def test_run_takes_the_commit_and_the_branch_that_it_named_even_if_a_push_overtakes_its_request(
+    cloud: Cloud, person: Person, monkeypatch: pytest.MonkeyPatch, is_from_file: bool
+) -> None:
+    if is_from_file:
+        name = repository = unique("repository")
+        gate = "version: 1\nstages: [{name: release, actions: [{name: gate, category: Approval}]}]"
+        shown = cloud.commit(repository, {"pipeline.yaml": gate})[:12]
+    else:
+        pipeline = Pipeline(cloud)
+        name = pipeline.name
+        repository = pipeline.repository
+        shown = pipeline.first
+
+    def read_origins() -> list[tuple[str, str, str]]:
+        executions = cloud.loop.call(pipeline_client.read_history, cloud.system.process).executions(name)
+        return [(run.trigger, run.origin.commit[:12], run.origin.ref) for run in executions if run.origin]
+
+    start = triggers.start
+
+    async def start_after_push(*arguments: Any, **options: Any) -> Any:
+        await asyncio.to_thread(cloud.commit, repository, {"version": "2"})
+        return await start(*arguments, **options)
+
+    eventually_sync(read_origins, "the pipeline has run")
+    monkeypatch.setattr(triggers, "start", start_after_push)
+    person.open(f"pipelines?name={name}")
+    assert shown in person.click("Run")
+    assert person.confirm().tone == "busy"
+    manual = eventually_sync(
+        lambda: [origin for trigger, *origin in read_origins() if trigger == "StartPipelineExecution"],
+        "it has a source",
+    )
+    assert manual == [[shown, "refs/heads/main"]]
 
 
 @pytest.mark.long
@@ -399,6 +524,36 @@ def test_stop_takes_the_deployment_of_its_row(cloud: Cloud, person: Person, labe
 
 
 @pytest.mark.long
+def test_stop_and_roll_back_returns_to_the_revision_that_it_names(cloud: Cloud, person: Person, tmp_path: Path) -> None:
+    names = cloud.group(agents=1)
+    served = tmp_path / "served"
+    served.touch()
+
+    def start(version: str) -> str:
+        """The deployment goes on when a file with the name `version` exists."""
+        script = f"echo {version} > {served}; until [ -e {tmp_path}/{version} ]; do sleep 0.05; done"
+        deployment_id = cloud.create(names, hooks(AfterInstall=script))
+        eventually_sync(lambda: served.read_text() == f"{version}\n", "it is installed")
+        return deployment_id
+
+    def click(deployment_id: str, good_id: str) -> None:
+        good = cloud.loop.call(deployments.read_history, cloud.system.process).get(good_id)
+        person.open("deployments")
+        assert good.revision in person.click("Stop and roll back", deployment_id).partition("Last good revision")[2]
+
+    (tmp_path / "first").touch()
+    first, second = start("first"), start("second")
+    click(second, first)
+    (tmp_path / "second").touch()
+    third = start("third")
+    assert NOTHING_DONE in person.confirm().text
+    click(third, second)
+    outcome = person.confirm()
+    assert (outcome.tone, "Its rollback" in outcome.text, served.read_text()) == ("good", True, "second\n")
+    assert [read_deployment(cloud, name)["status"] for name in (second, third)] == ["Succeeded", "Stopped"]
+
+
+@pytest.mark.long
 def test_roll_back_deploys_the_revision_that_it_names_and_reports_its_failure(
     cloud: Cloud, person: Person, tmp_path: Path
 ) -> None:
@@ -468,7 +623,14 @@ def test_the_buttons_of_blue_green_end_only_the_wait_that_was_shown(
         person.click("Switch traffic", kept)
         assert (person.confirm().tone, read_both()) == ("good", ["Baking", "Baking"])
 
-        person.click("Stop and roll back", undone)
+        finished = start(stack)
+        assert finished in person.click("Stop and roll back", finished)
+        for wait, status in (("READY_WAIT", "Baking"), ("TERMINATION_WAIT", "Succeeded")):
+            cloud.api.continue_deployment(deploymentId=finished, deploymentWaitType=wait)
+            cloud.wait_for_status(finished, status)
+        assert (NOTHING_DONE in person.confirm().text, read_both()) == (True, ["Baking", "Baking"])
+        assert undone in person.click("Stop and roll back", undone)
+        cloud.deploy(cloud.group(agents=1), hooks(AfterInstall="true"))  # moves the row
         outcome = person.confirm()
         assert (outcome.tone, "Its rollback" in outcome.text, read_both()) == ("good", True, ["Baking", "Stopped"])
         assert kept in person.click("Finish", kept)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from sixfold_functions.serverless import catalog, changes, client, model
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.catalog import RELEASES, STATUS, STORE
 from sixfold_functions.serverless.model import Observation, ReleaseState
+from sixfold_functions.serverless.release import requests
 
 PAGE = "releases?name=shop"
 HOUR_MS = 3_600_000
@@ -188,5 +190,39 @@ async def test_a_browser_draws_the_canary_and_rolls_it_back(system: System, tmp_
         for text in ("shop", "Roll back", "Roll back"):
             await browser.click(text)
         await browser.wait_for_text("The rollback of shop has not ended yet")
-    releases = [await client.read_release(system.process, name) for name in ("r-3", "r-4")]
-    assert [release and release.decision for release in releases] == ["", "abort"]
+        releases = [await client.read_release(system.process, name) for name in ("r-3", "r-4")]
+        assert [release and release.decision for release in releases] == ["", "abort"]
+        await check_rollback_of_a_finished_release(system, browser, second)
+
+
+async def check_rollback_of_a_finished_release(system: System, browser: browsers.Browser, last: model.Release) -> None:
+    async def make_live(number: int, *previous_numbers: int) -> None:
+        alias = model.Alias(
+            application="shop", name=model.LIVE, number=number, revision=9, previous_numbers=previous_numbers
+        )
+        finished = replace(last, state=ReleaseState.RELEASED, finished_at_ms=1)
+        await STORE.write(system.process, RELEASES.put(last.id, finished), changes.put_alias(alias))
+        question = f"Roll shop back to version {previous_numbers[0]}?"
+        await browser.wait_until(f"document.querySelector('#head button').dataset.action?.includes({question!r})")
+
+    async def list_rollbacks() -> list[int | None]:
+        releases = (await STORE.read(system.process))[RELEASES].values()
+        return [release.previous_number for release in releases if release.is_rollback]
+
+    await make_live(2, 1)
+    await browser.run("document.querySelector('#toast').click()")
+    await browser.click("Roll back")
+    await browser.wait_for_text("Roll shop back to version 1?")
+    await make_live(3, 2, 1)
+    await browser.click("Roll back")
+    await browser.wait_for_text("nothing was done")
+    assert await list_rollbacks() == []
+    await browser.click("Roll back")
+    await browser.wait_for_text("Roll shop back to version 2?")
+    with mock.patch.object(requests, "submit", wraps=requests.submit) as submit:
+        await browser.click("Roll back")
+        await browser.wait_for_text("The rollback of shop has not ended yet")
+    assert await list_rollbacks() == [3]
+    # The catalog has the target only after the checks, which need a host.
+    [start] = (call.args[1] for call in submit.call_args_list if isinstance(call.args[1], requests.Start))
+    assert start.plan.candidate.number == 2

@@ -10,7 +10,7 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,7 +18,8 @@ import typer
 
 from sixfold import times
 from sixfold.cli import base, output
-from sixfold.cli.command import Result, command, table
+from sixfold.cli.command import Result, View, command, table
+from sixfold.concurrency.waits import OUTCOME_WAIT_S, Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, derive_deployment_id
@@ -326,11 +327,13 @@ async def stop(
 ) -> Result:
     """Stop a deployment. Its running scripts are ended. A blue/green deployment is always rolled back.
 
+    It waits up to 15 seconds for the end and the rollback, and exits with 1 if one of them fails.
+
     Example:  sixfold deploy stop d-4ZK7Q2MNA
     """
     (await client.read_history(process)).get(deployment)  # the operation's error does not say how to find an id
     await shared.call_api(process, "StopDeployment", deploymentId=deployment, autoRollbackEnabled=rollback)
-    return _report_requested("Stop", deployment)
+    return await _report_outcome(process, deployment, "was stopped", lambda state: state.status == model.STOPPED)
 
 
 @command(app, events=shared.EVENTS)
@@ -342,7 +345,7 @@ async def pause(process: Process, deployment: DeploymentArgument) -> Result:
     from sixfold_functions.deploy.api.local import deployments
 
     await shared.call_local(process, deployments.pause, deployment_id=deployment)
-    return _report_requested("Pause", deployment)
+    return await _report_outcome(process, deployment, "is paused", lambda state: state.paused)
 
 
 @command(app, events=shared.EVENTS)
@@ -354,24 +357,47 @@ async def resume(process: Process, deployment: DeploymentArgument) -> Result:
     from sixfold_functions.deploy.api.local import deployments
 
     state = (await client.read_history(process)).get(deployment)
-    if state.status in _WAIT_TYPES and not state.paused:
+    ends_wait = state.status in _WAIT_TYPES and not state.paused
+    if ends_wait:
         await shared.call_api(
             process, "ContinueDeployment", deploymentId=deployment, deploymentWaitType=_WAIT_TYPES[state.status]
         )
     else:
         await shared.call_local(process, deployments.resume, deployment_id=deployment)
-    return _report_requested("Continuation", deployment)
+
+    def has_continued(current: DeploymentChanged) -> bool:
+        is_waiting = current.status == state.status if ends_wait else current.paused
+        return not is_waiting and current.status not in (model.FAILED, model.STOPPED)
+
+    return await _report_outcome(process, deployment, "was resumed", has_continued)
 
 
-def _report_requested(action: str, deployment: str) -> Result:
-    view = f"{action} requested. To see the result: sixfold deploy show --follow {deployment}"
-    return Result({"deployment": deployment, "requested": True}, view)
+async def _report_outcome(
+    process: Process, name: str, effect: str, is_wanted: Callable[[DeploymentChanged], bool]
+) -> Result:
+    """Waits for the effect of a request to the deployment `name`. `effect` describes a wanted state."""
+    with Wait(f"waiting for deployment {name}"):
+        outcome = await client.wait_for_outcome(process, name, is_wanted, OUTCOME_WAIT_S)
+    data = {"deployment": name, "requested": True, "status": None, "rollback_status": None}
+    advice = f"To see the result: sixfold deploy show --follow {name}"
+    if outcome is None:
+        return Result(data, f"The request is stored, and has had no effect yet; see `sixfold status`. {advice}")
+    state = outcome.deployment
+    data |= {"status": state.status, "rollback_status": outcome.rollback_status or None}
+    has_ended = state.status in model.ENDED
+    lines: list[View] = [_format_outcome(state) if has_ended else f"Deployment {name} {effect} ({state.status})"]
+    if state.rollback_id:
+        lines.append(f"Its rollback {state.rollback_id}: {outcome.rollback_status}")
+    if outcome.is_rolling_back:
+        lines.append(advice)
+    return Result(data, lines, int(outcome.has_failed))
 
 
 @command(app, events=shared.EVENTS)
 async def rollback(
     process: Process,
     deployment: DeploymentArgument,
+    force: Annotated[bool, typer.Option("--force", help="Also replace newer deployments of its group.")] = False,
     no_wait: base.NoWaitOption = False,
     timeout_s: TimeoutOption = 3600.0,
     as_json: output.JsonOption = False,
@@ -393,7 +419,10 @@ async def rollback(
         changed_nothing = state.blue_green or not state.targets
         return Result(state, _format_outcome(state)) if changed_nothing else _report(state)
     else:
-        state = await shared.call_local(process, deployments.roll_back, deployment_id=deployment)
+        state = await shared.call_local(process, deployments.roll_back, deployment_id=deployment, force=force)
+    if not as_json:
+        target = f"Group {state.group} returns to revision {state.revision}, as deployment {state.deployment_id}"
+        output.errors.print(output.escape_markup(target))
     if not no_wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)

@@ -55,6 +55,7 @@ async def _build_trigger(
             variables={variable["name"]: variable["value"] for variable in variables},
             revisions=revisions,
             ref=request.parameters.get("ref", ""),
+            heads=request.parameters.get("heads"),
         )
     except (UsageError, git.GitError) as error:
         raise AwsError("ValidationException", str(error)) from error
@@ -223,6 +224,6 @@ OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     "PutApprovalResult": Operation(_put_approval, Access.WRITE),
     "RetryStageExecution": Operation(_retry, Access.WRITE),
     "RollbackStage": Operation(_roll_back, Access.WRITE),
-    "StartPipelineExecution": Operation(_start, Access.WRITE, local_parameters=("ref",)),
+    "StartPipelineExecution": Operation(_start, Access.WRITE, local_parameters=("ref", "heads")),
     "StopPipelineExecution": Operation(_stop, Access.WRITE),
 }

@@ -386,6 +386,19 @@ def _format_with_commit(execution: Execution) -> str:
     return view.format_name(execution) + (f" ({origin.commit[:12]} {origin.message[:100]!r})" if origin else "")
 
 
+def _check_newest(history: History, selector: str, target: Execution, condition: str) -> None:
+    """Raises UsageError if `selector` is only a pipeline, and `target` is not the newest execution of its branch.
+
+    `pipeline show` has shown the newest, so the user expects that one to be changed.
+    """
+    newest = next((other for other in history.iter_executions(selector) if other.series == target.series), target)
+    if newest.id != target.id:
+        raise errors.UsageError(
+            f"{_format_with_commit(target)} {condition}, but {_format_with_commit(newest)} is newer. "
+            f"To decide on the older one, write {view.format_name(target)} in place of {selector}"
+        )
+
+
 @command(app)
 async def approve(
     process: Process,
@@ -419,12 +432,7 @@ async def approve(
     ]
     if len(choices) > 1:
         raise errors.UsageError(f"several approvals are open; name one of: {', '.join(choices)}")
-    newest = next(candidate for candidate in candidates if candidate.series == target.series)
-    if newest.id != target.id:  # `pipeline show` has shown the newest
-        raise errors.UsageError(
-            f"{_format_with_commit(target)} waits for the approval, but {_format_with_commit(newest)} is newer. "
-            f"To decide on the older one, write {view.format_name(target)} in place of {execution}"
-        )
+    _check_newest(history, execution, target, "waits for the approval")
     approval = list_open_approvals(target)[0]
     status = "Rejected" if reject else "Approved"
     await call_api(
@@ -456,6 +464,7 @@ async def retry(
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
     )
+    _check_newest(history, execution, target, "can be retried")
     if not target.stages:
         raise errors.UsageError(f"{view.format_name(target)} did not start: {target.reason}; fix that and push again")
     mode = "ALL_ACTIONS" if all_actions else "FAILED_ACTIONS"
@@ -505,9 +514,9 @@ async def override(
         kinds = (model.BEFORE_ENTRY, model.ON_SUCCESS) if candidate.status in (model.IN_PROGRESS, model.FAILED) else ()
         return [kind for kind in kinds if states.get(kind) in (model.IN_PROGRESS, model.FAILED)]
 
-    target = _require_execution(
-        await client.read_history(process), execution, list_unmet_conditions, "that a condition holds back"
-    )
+    history = await client.read_history(process)
+    target = _require_execution(history, execution, list_unmet_conditions, "that a condition holds back")
+    _check_newest(history, execution, target, "is held back by a condition")
     condition = list_unmet_conditions(target)[0]
     await call_api(
         process, "OverrideStageCondition", **_identify(target), stageName=target.stage.name, conditionType=condition
@@ -530,6 +539,7 @@ async def stop(
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
     )
+    _check_newest(history, execution, target, "is running")
     await call_api(process, "StopPipelineExecution", **_identify(target), abandon=not drain)
     return await _report_execution(process, target, follow=False, as_json=as_json)
 

@@ -46,7 +46,7 @@ class Operation[R]:
     catalog_age_s_max: float = 0.0
     """Maximum age of the cached catalog. Only for a read that clients poll."""
     local_parameters: tuple[str, ...] = ()
-    """Parameters that AWS's model lacks. Only a command can pass them, and the operation validates them itself."""
+    """Parameters that AWS's model lacks. Only a command or a panel can pass them, and the operation validates them."""
 
 
 @dataclass(frozen=True)

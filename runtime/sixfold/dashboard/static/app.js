@@ -199,13 +199,14 @@ function toast(content, tone, stays = ["warning", "bad"].includes(tone)) {
   if (!stays) toastTimer = setTimeout(() => one("#toast").replaceChildren(), TOAST_MS);
 }
 
-/** Resolves to the typed text, or to null if the person cancels. `rejection` says why `text` was not accepted. */
-function confirmed(action, text = action.text ?? "", rejection = "") {
-  const { confirm, prompt, about, rows, tone } = action, field = one("dialog textarea");
-  [one("#question").textContent, one("dialog label span").textContent, one("dialog label").hidden] = [confirm, prompt ?? "", !prompt];
+/** Resolves to what the person has typed, or to null if they cancel. `rejection` says why the draft was not accepted. */
+function confirmed(action, { text = action.text ?? "", key = "" } = {}, rejection = "") {
+  const { confirm, prompt, about, rows, tone, has_key } = action, field = one("#text textarea"), keyField = one("#key input");
+  [one("#question").textContent, one("#text span").textContent, one("#text").hidden] = [confirm, prompt ?? "", !prompt];
+  [keyField.value, one("#key").hidden] = [key, !has_key];
   const list = rows ? html("ul", { tabindex: 0, "aria-label": "Rows" }, rows.map((name) => html("li", {}, name))) : "";
   one("#about").replaceChildren(descriptions(about), list);
-  Object.assign(field, { value: text, rows: Math.min(Math.max(text.split("\n").length, 3), 16), spellcheck: !action.text });
+  Object.assign(field, { value: text, rows: Math.min(Math.max(text.split("\n").length, 3), 16), spellcheck: !action.text && !has_key });
   Object.assign(one("dialog .note"), { textContent: rejection, hidden: !rejection });
   Object.assign(one("#confirm"), { textContent: buttonText(action), className: tone ?? "good" });
   dialog.returnValue = "";
@@ -213,7 +214,7 @@ function confirmed(action, text = action.text ?? "", rejection = "") {
   (prompt ? field : one("#cancel")).focus();
   return new Promise((resolve) => {
     // The event of the previous dialog can arrive after this one has opened.
-    dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "confirm" ? field.value : null);
+    dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "confirm" ? { text: field.value, key: keyField.value } : null);
   });
 }
 
@@ -221,15 +222,15 @@ const running = new Set();
 /** `action` is a copy from the moment of the click. So the request has what the dialog showed, however the page changes. */
 async function act(action, draft, rejection) {
   const { id, label, prompt, rows } = action, path = pagePath();
-  const text = await confirmed(action, draft, rejection), body = JSON.stringify({ action: id, text, rows });
-  if (text === null || running.has(body)) return;
+  const typed = await confirmed(action, draft, rejection), body = JSON.stringify({ action: id, ...typed, rows });
+  if (typed === null || running.has(body)) return;
   running.add(body);
   toast(`${label} …`, "busy", true);
   const response = await request(path, { method: "POST", body }).catch(() => null);
   running.delete(body);
   if (prompt && [400, 413, 422].includes(response?.status) && path === pagePath()) { // the person can correct the text
     one("#toast").replaceChildren();
-    return act(action, text, await problem(response));
+    return act(action, typed, await problem(response));
   }
   if (response?.ok) {
     const { message, tone } = await response.json();

@@ -65,21 +65,25 @@ async def resume(request: Request, *, deployment_id: str) -> None:
 
 
 @local_operation("RollBackDeployment", Access.WRITE)
-async def roll_back(request: Request, *, deployment_id: str) -> DeploymentChanged:
-    """Deploys the last good revision before that of an ended deployment. Returns the new deployment's first state."""
+async def roll_back(request: Request, *, deployment_id: str, force: bool = False) -> DeploymentChanged:
+    """Deploys the last good revision before that of an ended deployment. Returns the new deployment's first state.
+
+    Without `force`, it raises UsageError if that would also replace a newer deployment of the group.
+    """
     history = await client.read_history(request.process)
     bad = history.get(deployment_id)
     group = request.catalog.groups.get(bad.group_id)
-    good = [
-        deployment
-        for deployment in history.list_newest_first(bad.group_id)
-        if deployment.status == model.SUCCEEDED
-        and deployment.number <= bad.number
-        and deployment.artifact != bad.artifact
-    ]
-    if group is None or not good:
+    good = history.find_rollback_target(bad)
+    if group is None or good is None:
         raise UsageError(f"no other revision has succeeded in group {bad.group!r} before {deployment_id}")
-    fields = {name: getattr(good[0], name) for name in DeploymentRequested.__struct_fields__}
+    newest = next(history.iter_changes(bad.group_id), bad)
+    if newest.number > bad.number and newest.artifact != good.artifact and not force:
+        raise UsageError(
+            f"expected the newest deployment of group {group.name!r}, but {newest.deployment_id} (revision "
+            f"{newest.revision[:12]}, {newest.status}) is newer than {deployment_id}. Roll that one back, or add --force "
+            f"to replace it by revision {good.revision[:12]}"
+        )
+    fields = {name: getattr(good, name) for name in DeploymentRequested.__struct_fields__}
     rollback = replace(
         DeploymentRequested(**fields),
         deployment_id=derive_deployment_id(secrets.token_hex()),
