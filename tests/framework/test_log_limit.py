@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import structlog
 
-from sixfold.telemetry import log_limit, logs
+from sixfold.telemetry import log_limit, logs, repeat_filter
 
 ReadLog = Callable[[], list[dict[str, Any]]]
 
@@ -45,6 +45,31 @@ def test_a_repeated_line_is_counted_instead_of_written(read_log: ReadLog, logger
     assert [line.get("suppressed") for line in lines] == [None, None, None, 997]
     assert {line["level"] for line in lines} == {"error"}
     assert not any(log_limit.TEMPLATE in line for line in lines)
+
+
+def test_a_changed_error_is_written_after_any_number_of_repeats(read_log: ReadLog) -> None:
+    for error in [*(OSError(f"port {port} refuses") for port in range(10)), OSError("the account is locked")]:
+        structlog.get_logger().error("failed", exc_info=error)
+        logging.getLogger("aiokafka").error("cannot connect: %s", error)
+    written = [line for line in read_log() if "suppressed" not in line]
+    assert ["the account is locked" in str(line) for line in written] == [False] * 6 + [True] * 2
+
+
+def test_a_host_gets_each_error_of_the_kafka_client_once(caplog: pytest.LogCaptureFixture) -> None:
+    logs.forward_to_stdlib()
+    for reason in ("port 1 refuses", "port 2 refuses", "the account is locked"):
+        logging.getLogger("aiokafka").error("cannot connect: %s", reason)
+    assert caplog.messages == ["cannot connect: port 1 refuses", "cannot connect: the account is locked"]
+
+
+def test_a_retry_loop_logs_each_new_error_and_not_each_request_id() -> None:
+    repeats = repeat_filter.RepeatFilter(interval_s=60)
+    texts = ["status 500", "status 502", "status 500", "status 502", "status 403"]
+    assert list(map(repeats.is_new, texts)) == [True, True, False, False, True]
+    assert sum(repeats.is_new(f"request {number} failed") for number in range(100)) == repeat_filter.VARIANTS_MAX - 3
+    assert [repeats.is_new("locked", now_s) for now_s in (1, 59, 60, 61)] == [True, False, True, False]
+    repeats.reset()
+    assert repeats.is_new("locked", 62)
 
 
 def test_information_and_lines_about_different_records_are_all_written(read_log: ReadLog) -> None:

@@ -35,6 +35,7 @@ from sixfold.sql.outbox_table import Backlog, Predecessor, Row
 from sixfold.sql.poller import Poller
 from sixfold.sql.row_publisher import RowPublisher
 from sixfold.telemetry.metrics import NO_PROGRESS, Counters
+from sixfold.telemetry.repeat_filter import RepeatFilter, remove_values
 
 POLL_INTERVAL_S = 0.05
 MEASURE_INTERVAL_S = 1.0
@@ -85,7 +86,8 @@ class Relay:
         self._process = process
         self._clock = clock
         self._log = structlog.get_logger().bind(function=relay.name)
-        self._logged_s: dict[str, float] = {}
+        self._repeats = RepeatFilter(LOG_INTERVAL_S)
+        self._daily_repeats = RepeatFilter(24 * 3600)
         self._publisher = RowPublisher(relay, process)
         self._ready_poller = Poller(self._open_database, self._poll_ready_rows, clock)
         self._failed_poller = Poller(self._open_database, self._poll_failed_rows, clock)
@@ -158,22 +160,19 @@ class Relay:
     async def _log_problems(self) -> None:
         while True:
             await self._clock.sleep(MEASURE_INTERVAL_S)
-            if (problem := self._find_problem()) and self._is_log_due("outbox.waiting"):
+            if (problem := self._find_problem()) and self._is_log_due(problem):
                 self._log.warning("the relay does not work; retrying", action="outbox.waiting", reason=problem)
 
     def _log_failures(self, reasons: Mapping[Row, str]) -> None:
-        if reasons and self._is_log_due("outbox.failed"):
-            row, reason = next(iter(reasons.items()))
-            self._log.error(
-                "a row of the outbox cannot be published", action="outbox.failed", row=row.id, reason=reason
-            )
+        for row, reason in reasons.items():
+            if self._is_log_due(reason):
+                self._log.error(
+                    "a row of the outbox cannot be published", action="outbox.failed", row=row.id, reason=reason
+                )
 
-    def _is_log_due(self, action: str, interval_s: float = LOG_INTERVAL_S) -> bool:
-        now_s = self._clock.monotonic()
-        if action in self._logged_s and now_s - self._logged_s[action] < interval_s:
-            return False
-        self._logged_s[action] = now_s
-        return True
+    def _is_log_due(self, reason: str) -> bool:
+        """Reasons have durations and the values of rows, which make no new error."""
+        return self._repeats.is_new(remove_values(reason), self._clock.monotonic())
 
     async def _poll_ready_rows(self, begin: Begin) -> float:
         await self._connect(self._ready_poller)
@@ -208,7 +207,8 @@ class Relay:
         self._other_outboxes = tables
 
     async def _report_several_writers(self, begin: Begin) -> None:
-        if await _run(begin, outbox_table.has_several_writers) and self._is_log_due("outbox.unordered", 24 * 3600):
+        has_several_writers = await _run(begin, outbox_table.has_several_writers)
+        if has_several_writers and self._daily_repeats.is_new("several writers", self._clock.monotonic()):
             self._log.warning(
                 "auto_increment_increment is above 1, so several servers may give out ids; the events of a key keep their "
                 "order only if all requests write to one server",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Hashable, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
 import structlog
+
+from sixfold import errors
+from sixfold.telemetry.repeat_filter import remove_values
 
 WINDOW_S = 60.0
 REPEATS_MAX = 3
@@ -39,8 +43,8 @@ def _start_timer(delay_s: float, callback: Callable[[], None]) -> None:
 class LogLimit:
     """A structlog processor that drops a warning or error after `REPEATS_MAX` lines of its kind in a window.
 
-    Lines are of one kind if they differ only in durations (floats). Lines about different records are therefore all
-    written. At the end of the window, the last dropped line is written with the field `suppressed`.
+    Lines are of one kind if they differ only in durations (floats), and in the values that their exceptions quote. Lines
+    about different records or errors are therefore all written. At the end of the window, the last dropped line is written with the field `suppressed`.
     """
 
     def __init__(
@@ -59,7 +63,7 @@ class LogLimit:
         template = line.pop(TEMPLATE, None)
         if line.get("level") not in _LEVELS or SUPPRESSED in line:
             return line
-        kind = template or _describe_kind(line)
+        kind = (template or _describe_kind(line), _describe_exception(line.get("exc_info")))
         with self._lock:
             now_s = self._monotonic()
             if now_s >= self._window_end_s and not self._is_flush_due:
@@ -87,6 +91,13 @@ class LogLimit:
             if repeats.count > REPEATS_MAX:
                 fields = {**repeats.last_line, SUPPRESSED: repeats.count - REPEATS_MAX}
                 getattr(structlog.get_logger(), fields.pop("level"))(**fields)
+
+
+def _describe_exception(exc_info: Any) -> Hashable:
+    error = sys.exception() if exc_info is True else exc_info
+    if isinstance(error, tuple):
+        _, error, _ = error
+    return (type(error), remove_values(errors.get_message(error))) if isinstance(error, BaseException) else None
 
 
 def _describe_kind(line: Line) -> Hashable:

@@ -28,6 +28,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.telemetry import log_limit
+from sixfold.telemetry.repeat_filter import remove_values
 from sixfold_events import models
 
 # Reading log files: the last lines of several processes sorted by time, and new lines.
@@ -311,6 +312,13 @@ _RETRYING = (_KAFKA_CLIENT, "sixfold.bus.kafka")
 _NULL_HANDLER = logging.NullHandler()
 
 
+def _format_message(record: logging.LogRecord) -> str:
+    try:
+        return record.getMessage()
+    except TypeError, ValueError:
+        return str(record.msg)
+
+
 class _StructlogHandler(logging.Handler):
     """Forwards records of the standard library's logging to structlog."""
 
@@ -330,17 +338,16 @@ class _StructlogHandler(logging.Handler):
         return record.levelno if record.created - first > RETRIES_S else logging.DEBUG
 
     def emit(self, record: logging.LogRecord) -> None:
-        try:
-            message = record.getMessage()
-        except TypeError, ValueError:
-            message = str(record.msg)
+        message = _format_message(record)
         error = record.exc_info[1] if record.exc_info else None
         if type(error).__module__ == _BROKERS_ERRORS:
             # For a lost broker or connection, the stack in the client is not useful.
             message, error = f"{message}: {error}", None
         level = min(self._choose_level(record) // 10 * 10, logging.CRITICAL)  # structlog knows only the standard levels
-        # The Kafka client's retries differ in their arguments. Those of other loggers may name different records.
-        fields = {log_limit.TEMPLATE: (record.name, str(record.msg))} if record.name.startswith(_RETRYING) else {}
+        # The Kafka client's retries differ in their numbers. Those of other loggers may name different records.
+        fields = (
+            {log_limit.TEMPLATE: (record.name, remove_values(message))} if record.name.startswith(_RETRYING) else {}
+        )
         structlog.get_logger().log(level, message, logger=record.name, exc_info=error, **fields)
 
 
@@ -399,7 +406,7 @@ _add_path = structlog.processors.CallsiteParameterAdder(
 
 
 class _RetryFilter(logging.Filter):
-    """Passes each warning or error of the Kafka client once a minute, whatever its arguments are."""
+    """Passes each warning or error of the Kafka client once a minute, whatever numbers and quoted values it has."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -412,7 +419,7 @@ class _RetryFilter(logging.Filter):
         if record.created >= self._window_end_s:
             self._messages = set()
             self._window_end_s = record.created + log_limit.WINDOW_S
-        message = record.name, str(record.msg)
+        message = record.name, remove_values(_format_message(record))
         is_new = message not in self._messages
         self._messages.add(message)
         return is_new

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
+
+from sixfold.telemetry.repeat_filter import remove_values
 
 GROUPS_MAX = 50
 """After this number of groups, a new message counts only by its error type."""
 _MESSAGE_CHARS_MAX = 500
-_VALUE = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|(?<![\w.-])[\w.-]*\d[\w.-]*""")
-"""A quoted text, or a word with a digit."""
-
-
-def remove_values(message: str) -> str:
-    """Replaces the numbers and quoted values in an error's message by `…`."""
-    return _VALUE.sub("…", message)
 
 
 @dataclass

@@ -14,15 +14,14 @@ from sixfold import encryption, times, tracebacks
 from sixfold.bus.base import Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.telemetry.failing_records import Failure
-from sixfold.worker import error_groups, retry
+from sixfold.telemetry.repeat_filter import VARIANTS_MAX, remove_values
+from sixfold.worker import retry
 from sixfold.worker.blockers import format_key
 from sixfold.worker.outage import CallFailedError
 from sixfold.worker.partition import Partition
 from sixfold.worker.queues import QueuedRecord, Run
 from sixfold_events.types.system import FailingRecord
 
-CHANGES_MAX = 10
-"""After this many changes of a record's error, other numbers or quoted values are no change. They may be request ids."""
 DEFERRED_MAX = 10_000
 OVERDUE_MS_MAX = 600_000
 """A record that has not returned from its timer by then has gone to another worker."""
@@ -76,7 +75,7 @@ class FailureTracker:
         if self._has_plaintext and not isinstance(error, _SAFE_ERRORS):
             reported = f"{type(error).__name__} (only the log has its message, which could quote an encrypted field)"
         location = tracebacks.locate_user_code(error)[-_LOCATION_CHARS_MAX:]
-        return Cause(reported, location, hash(text), hash(error_groups.remove_values(text)))
+        return Cause(reported, location, hash(text), hash(remove_values(text)))
 
     def add(self, item: QueuedRecord, original: Record, cause: Cause, state: RetryState) -> bool:
         """Notes a failure of `item`. Returns whether its error is new: its first one here, or another than its last."""
@@ -101,7 +100,7 @@ class FailureTracker:
         change_count = 0 if previous is None else previous.change_count
         if previous is None:
             is_new = True
-        elif change_count < CHANGES_MAX:
+        elif change_count < VARIANTS_MAX:
             is_new = cause.error_hash != previous.error_hash
         else:
             is_new = cause.pattern_hash != previous.pattern_hash

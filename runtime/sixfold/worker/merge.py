@@ -35,6 +35,7 @@ from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, UnknownTopicError
 from sixfold.declaration.functions import AnyFunction
+from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.queues import Run, Submit
@@ -264,6 +265,7 @@ class Merger:
         """
         self._check_partition_counts(topic_specs)
         failures = 0
+        repeats = RepeatFilter()
         while True:
             await self._wait_until_request_is_due()
             try:
@@ -272,6 +274,8 @@ class Merger:
             except (BusUnavailableError, UnknownTopicError) as error:
                 failures += 1
                 if failures == 1:
+                    repeats.reset()
+                if repeats.is_new(error):
                     self._log.warning(
                         "cannot read the end offsets of the topics; records wait until a retry succeeds",
                         action="merge.waiting",

@@ -31,6 +31,7 @@ from sixfold.bus.base import (
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.partition import Partition
 from sixfold.worker.rate_schedule import ROUNDING_S, Claim, Permits, Schedule
 
@@ -190,17 +191,16 @@ class RateLimiter:
 
     async def _claim_permits(self) -> None:
         """Follows the topic and claims permits. Starts again after an outage, and if the topic was deleted."""
-        is_logged = False
+        repeats = RepeatFilter()
         while True:
             try:
                 async with self._bus.assign([TopicPartition(self._spec.name, 0)]) as consumer:
                     await self._restore(consumer)
-                    is_logged = False
+                    repeats.reset()
                     await self._follow_and_claim(consumer)
             except (BusUnavailableError, DiskFullError, UnknownTopicError) as error:
-                if not is_logged:
+                if repeats.is_new(error):
                     self._log.warning("cannot claim permits; retrying", action="rate.waiting", reason=str(error))
-                is_logged = True
                 await self._bus_clock.sleep(RECONNECT_S)
                 if isinstance(error, UnknownTopicError):
                     with contextlib.suppress(BusUnavailableError, DiskFullError):

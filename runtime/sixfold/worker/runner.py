@@ -161,7 +161,8 @@ class LoopMonitor:
         self._loop_thread = threading.get_ident()
         self._stopped = threading.Event()
         self._loop_responded = threading.Event()
-        self._warned_s: dict[str, float] = {}
+        self._warned_s: dict[tuple[str, str], float] = {}
+        """By function and blocking line of code."""
 
     def __enter__(self) -> Self:
         faulthandler.dump_traceback_later(INTERPRETER_TIMEOUT_S, exit=True)  # the first call may block the thread
@@ -208,11 +209,12 @@ class LoopMonitor:
             since_s = now_s - started_s
             timeout_s = slot.timeout_s or function.timeout_s
             in_flight = [] if run.journal is None or slot.timeout_s else run.journal.read_in_flight(slot.number)
+            location = tracebacks.locate_running_user_code(self._loop_thread)
             log = structlog.get_logger().bind(
                 function=function.name,
                 record=":".join(map(str, (*in_flight[0].partition, in_flight[0].offset))) if in_flight else "",
                 for_s=round(since_s, 1),
-                where=tracebacks.locate_running_user_code(self._loop_thread),
+                where=location,
             )
             if since_s > timeout_s + BLOCKED_S:
                 log.error(
@@ -221,8 +223,8 @@ class LoopMonitor:
                     timeout_s=timeout_s,
                 )
                 os._exit(REPLACED_CODE)
-            if now_s - self._warned_s.get(function.name, -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
-                self._warned_s[function.name] = now_s
+            if now_s - self._warned_s.get((function.name, location), -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
+                self._warned_s[function.name, location] = now_s
                 log.warning(
                     "async handler blocks the event loop, so other events wait; use a plain `def`, which "
                     "runs in a thread, or await its I/O",
@@ -724,7 +726,7 @@ class FunctionRunner:
         A function selects topics by name or by pattern. Those selected by name were created when the function started.
         So a missing one was deleted, and may be created again.
         """
-        has_warned = False
+        logged_missing: list[str] = []
         while not stopping.is_set():
             topics = await topic_monitor.list_source_candidates(self._process.require_bus(), self.function)
             sources = self.function.resolve_sources(topics)
@@ -734,8 +736,8 @@ class FunctionRunner:
                 return sources
             self.has_waited = True
             self._set_state(WorkerState.WORKING)
-            if missing and not has_warned:
-                has_warned = True
+            if missing and missing != logged_missing:
+                logged_missing = missing
                 structlog.get_logger().warning(
                     "the function waits for missing topics; create them",
                     action="topics.waiting",

@@ -12,9 +12,9 @@ from tests.support.waiting import eventually
 
 from sixfold import Batch, PerKey, Retry, function
 from sixfold import clock as clocks
-from sixfold.telemetry import failing_records
+from sixfold.telemetry import failing_records, repeat_filter
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker import failure_tracker, retry
+from sixfold.worker import retry
 from sixfold_events.types.system import FailingRecord, FunctionReport
 
 WAITS = {"attempts_max": 1000, "backoff_s": 2, "backoff_max_s": 2, "jitter": 0}
@@ -119,7 +119,7 @@ async def test_request_ids_do_not_fill_the_log_and_hide_no_other_error():
             assert (await shop.fail(15)).error == "ValueError: request 14 failed"
             shop.error = ValueError("account is locked")
             await shop.fail(17)
-    assert list_logged_errors(logs)[failure_tracker.CHANGES_MAX :] == ["ValueError: account is locked"]
+    assert list_logged_errors(logs)[repeat_filter.VARIANTS_MAX :] == ["ValueError: account is locked"]
 
 
 async def test_the_report_is_bounded_and_a_frequent_error_hides_no_other():

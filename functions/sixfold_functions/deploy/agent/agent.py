@@ -265,6 +265,8 @@ class Agent:
         self._changed = threading.Condition()
         """Protects the journal and the attributes below, and wakes the threads when one of them changes."""
         self._stopping = False
+        self._last_errors: dict[str, str] = {}
+        """By what has failed."""
         self._waiting: dict[str, Document] = {}
         """For each accepted command that has not started, the request for its child process."""
         self._running: tuple[Document, _Child] | None = None
@@ -611,7 +613,9 @@ class Agent:
         return heartbeats
 
     def _back_off(self, message: str, error: Exception, failures: int) -> None:
-        if failures in (1, 10) or failures % 100 == 0:
+        has_changed = self._last_errors.get(message) != str(error)
+        self._last_errors[message] = str(error)
+        if has_changed or failures in (1, 10) or failures % 100 == 0:
             self._log("warning", message, action="deploy.agent.waiting", reason=str(error), attempts=failures)
         time.sleep(compute_backoff_s(failures))
 

@@ -18,6 +18,7 @@ from sixfold.aws_lambda.execution_environment import HandlerReference
 from sixfold.bus.base import Record
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.invocation.context import BatchContext
+from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.retry import AbandonedError
 from sixfold.worker.runner import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested
@@ -57,7 +58,7 @@ async def _call_when_possible(
 ) -> invoke.Outcome:
     run = (await ctx.process.resources.get(RunningFunctions)).find(ctx.function.name)
     assert run is not None, "a mapping's worker is registered before it starts"
-    logged_code = ""
+    repeats = RepeatFilter()
     while not stopping.is_set():
         try:
             return await invoker.call(invocation)
@@ -65,8 +66,7 @@ async def _call_when_possible(
             is_throttled = error.code == THROTTLED and not error.message.endswith(DISABLED)
             if not is_throttled:
                 run.counters.problem = f"{invocation.function} cannot be called: {error.message}"
-            if not is_throttled and error.code != logged_code:
-                logged_code = error.code
+            if not is_throttled and repeats.is_new(error.message):
                 ctx.log.error("a batch waits for its function", action="lambda.mapping.waiting", reason=error.message)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for((invoker.call_ended if is_throttled else stopping).wait(), POLL_INTERVAL_S)

@@ -12,6 +12,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, Channel
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter
@@ -105,9 +106,9 @@ class WriterLinks:
         self._links: dict[str, _Link] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """The task that connects to a node and holds its link."""
-        self._unreachable: set[str] = set()
+        self._link_errors: dict[str, RepeatFilter] = {}
         """The nodes to which the last attempt to connect failed."""
-        self._is_publish_failing = False
+        self._publish_errors: RepeatFilter | None = None
         self._is_local = bus.get_socket_path(link.socket_name(volume, placement.NODES[0])) is not None
         self._timer: asyncio.TimerHandle | None = None
         topic = placement.topics(volume).log
@@ -139,8 +140,7 @@ class WriterLinks:
             path = str(self._bus.get_socket_path(link.socket_name(self._volume, node)))
             transport, _ = await asyncio.get_running_loop().create_unix_connection(lambda: connection, path)
         except (OSError, BusError) as error:
-            if node not in self._unreachable:
-                self._unreachable.add(node)
+            if self._link_errors.setdefault(node, RepeatFilter()).is_new(error):
                 self.log.warning(
                     "cannot open a link; the node gets its batches through the bus, which is slower",
                     action="volume.link.failed",
@@ -148,8 +148,7 @@ class WriterLinks:
                     error=str(error),
                 )
         else:
-            if node in self._unreachable:
-                self._unreachable.remove(node)
+            if self._link_errors.pop(node, None):
                 self.log.info("the link is open", action="volume.link.recovered", node=node)
             self._links[node] = connection
             self.router.on_connected(node)
@@ -196,16 +195,16 @@ class WriterLinks:
             try:
                 await self._channel.store([self._encoder.record(self._unpublished.popleft())], [0])
             except BusError as error:
-                if not self._is_publish_failing:
-                    self._is_publish_failing = True
+                self._publish_errors = self._publish_errors or RepeatFilter()
+                if self._publish_errors.is_new(error):
                     self.log.warning(
                         "cannot publish batches for readers; they get them from a node, which is slower",
                         action="volume.log.failed",
                         error=str(error),
                     )
             else:
-                if self._is_publish_failing:
-                    self._is_publish_failing = False
+                if self._publish_errors:
+                    self._publish_errors = None
                     self.log.info("publishing batches for readers again", action="volume.log.recovered")
 
     async def flush(self) -> None:

@@ -16,6 +16,7 @@ from sixfold.bus.base import BusUnavailableError, FencedError, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
+from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time import rounds
 from sixfold.worker.event_time.partition import NO_CHECKPOINT, TimeOrderedPartition
@@ -327,6 +328,7 @@ class TimeCoordinator:
 
     async def _run_sequencers(self, stopping: asyncio.Event) -> None:
         failures = 0
+        repeats = RepeatFilter()
         while True:
             await self._step_requested.wait()
             self._step_requested.clear()
@@ -338,7 +340,9 @@ class TimeCoordinator:
                 failures = 0
             except (BusUnavailableError, FencedError, errors.TemporaryError) as error:
                 failures += 1
-                if failures == 2:
+                if failures == 1:  # a single failure is normal in a rebalance
+                    repeats.reset()
+                elif repeats.is_new(error):
                     self._log.warning("cannot advance time; will be retried", action="time.retry", reason=str(error))
                 await self._bus_clock.sleep(self._settings.compute_bus_delay_s(failures))
                 self.wake()

@@ -25,6 +25,7 @@ from sixfold.bus.kafka.client.broker_connection import BrokerConnection, OnClose
 from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
+from sixfold.telemetry.repeat_filter import RepeatFilter
 
 RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker, and after a rejected login. `retry_backoff_ms`
@@ -72,6 +73,7 @@ class Connector:
         self._rejection = ""
         """Why a broker rejected this client, if no login has succeeded since."""
         self._logged: set[str] = set()
+        self._outage_errors = RepeatFilter()
         """The rejections since the last successful login."""
         self._status_changed = asyncio.Event()
         self._disconnected: set[Any] = set()
@@ -240,6 +242,7 @@ class Connector:
         self._failing_since_s = None
         if self.outage is not None:
             self.outage = None
+            self._outage_errors.reset()
             structlog.get_logger().info("Kafka is reachable again", action="bus.reachable", servers=self.bootstrap)
             self._notify()
 
@@ -248,16 +251,17 @@ class Connector:
         now_s = self._clock.monotonic()
         if self._failing_since_s is None:
             self._failing_since_s = now_s
-        elif self.outage is None and now_s - self._failing_since_s >= OUTAGE_AFTER_S:
+        elif now_s - self._failing_since_s >= OUTAGE_AFTER_S:
             self.outage = BusUnavailableError(
                 self._rejection
                 or f"no broker of Kafka at {self.bootstrap} can be reached ({self._failure or 'no response'}); check "
                 "the brokers, and the addresses that they advertise"
             )
-            structlog.get_logger().warning(
-                "Kafka is unreachable; retrying", action="bus.unreachable", reason=str(self.outage)
-            )
-            self._notify()
+            if self._outage_errors.is_new(self.outage):
+                structlog.get_logger().warning(
+                    "Kafka is unreachable; retrying", action="bus.unreachable", reason=str(self.outage)
+                )
+                self._notify()
         # In a task: a bootstrap server that hangs must not keep the client from trying its other brokers.
         self._disconnected.add(network)
         if self._rebootstrap_task is None or self._rebootstrap_task.done():
