@@ -51,6 +51,8 @@ _COLOURS = {
     **dict.fromkeys(("skipping", "waiting", "paused"), "yellow"),
     **dict.fromkeys(("stalled", "halted", "gone"), "red"),
 }
+_FAILING_MAX = 3
+"""Failing records of each function in a list of functions."""
 _BREAKERS = {"open": "red", "half-open": "yellow"}
 
 
@@ -102,7 +104,7 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
     return output.fit(table, "Process", "Attempts", "p50", "p99", "Rate/s")
 
 
-def _format_status(function: FunctionStatus | RunningFunction) -> str:
+def _format_status(function: FunctionStatus | RunningFunction, failing_max: int = _FAILING_MAX) -> str:
     text = output.colorize(function.status, _COLOURS)
     if function.reason:
         text += f" {escape(function.reason)}"
@@ -116,6 +118,13 @@ def _format_status(function: FunctionStatus | RunningFunction) -> str:
         text += f", [yellow]parked keys: {function.parked_keys:,}[/yellow]"
     for blocker in function.blockers:
         text += f"\n[yellow]{escape(blocker.description)}[/yellow]"
+    now_ms = clocks.now_ms(clocks.SystemClock())
+    shown = function.failing[:failing_max]
+    for record in shown:
+        text += f"\n[yellow]{escape(failing_records.describe(record, now_ms))}[/yellow]"
+    if more_count := function.failing_count - len(shown):
+        advice = f"; see `sixfold status {escape(function.name)}`" if len(shown) < len(function.failing) else ""
+        text += f"\n[yellow]further failing records: {more_count:,}{advice}[/yellow]"
     return text
 
 
@@ -262,7 +271,7 @@ async def show_outcomes(ctx: typer.Context, name: str) -> Result:
             counts = count_outcomes(part, live_reports or own_reports)
             entries.append({**msgspec.structs.asdict(status), "outcomes": counts})
             rows = table(counts.list_rows(), {"Outcome": "outcome", "Records": lambda row: f"{row.records:,}"})
-            views += [render_running([status]), rows]
+            views += [render_running([status], failing_records.RECORDS_MAX), rows]
     main, *companion = entries
     views.append("counted by its running processes" if name in running else "counted by its ended processes")
     return Result({**main, "key_by": next(iter(companion), None)}, views)
@@ -336,13 +345,13 @@ async def _summarize(process: Process, name: str, reports: Sequence[FunctionRepo
     )
 
 
-def render_running(functions: Iterable[RunningFunction]) -> Table:
+def render_running(functions: Iterable[RunningFunction], failing_max: int = _FAILING_MAX) -> Table:
     """A table with the status and the lag of each function."""
     table = Table("Function", "Status")
     table.add_column("Lag", justify="right")
     for function in functions:
-        status, _, lag = _format_cells(function)
-        table.add_row(escape(function.name), status, lag)
+        *_, lag = _format_cells(function)
+        table.add_row(escape(function.name), _format_status(function, failing_max), lag)
     return table
 
 

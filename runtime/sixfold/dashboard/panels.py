@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import structlog
 
+from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import TopicPartition, TopicSpec
@@ -50,7 +51,7 @@ from sixfold.process import Process
 from sixfold.search.trace import FunctionInfo
 from sixfold.state import queries
 from sixfold.supervisor import control
-from sixfold.telemetry import logs
+from sixfold.telemetry import failing_records, logs
 from sixfold.worker import dead_letters
 from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ListedDeadLetter
 from sixfold_events.types.system import FunctionReport
@@ -219,7 +220,7 @@ _TABS = {
     "lag": "Lag",
     "dead-letters": "Dead letters",
     "state": "Tables and timers",
-    "logs": "Attempts and logs",
+    "logs": "Log",
 }
 
 
@@ -453,9 +454,11 @@ async def _show_function(
             for line in await _read_log(view, status.processes)
             if (line.fields or {}).get("function") == status.name
         ]
-        page_blocks += [_build_attempts_table(view, lines), _log_table(view, lines)]
+        page_blocks.append(_log_table(view, lines))
     else:
         partitions = records.list_partitions(view, snapshot.topics, entry.consumes)
+        if status.failing:
+            page_blocks.append(_build_failing_table(view, status))
         page_blocks.append(_build_graph(view, entry.function.summary or "Topics", [entry], snapshot, letter_counts))
         outcomes = status.outcomes.list_rows()
         page_blocks.append(Table("Outcomes since its processes started", ("Outcome", "Records"), outcomes, ""))
@@ -466,6 +469,25 @@ async def _show_function(
     if view.query.get("text"):  # each update would search the tables again
         page.refresh_s = None
     return page
+
+
+def _build_failing_table(view: View, status: FunctionStatus) -> Table:
+    now_ms = clocks.now_ms(view.process.clock)
+    rows: list[Sequence[Cell]] = [
+        (
+            None if record.key is None else Code(record.key),
+            failing_records.describe_error(record),
+            failing_records.describe_attempts(record),
+            blocks.Age(record.since_ms),
+            failing_records.describe_end(record, now_ms),
+            records.link_to_trace(record.topic, record.partition, record.offset),
+        )
+        for record in status.failing
+    ]
+    if status.failing_count > len(rows):
+        view.omissions.add(f"Only {len(rows):,} of {status.failing_count:,} failing events are listed.")
+    title = "Failing events" + (", which hold up their partitions" if status.failing[0].holds_partition else "")
+    return Table(title, ("Key", "Newest error", "Attempts", "First failure", "If nobody acts", "Event"), rows)
 
 
 async def _collect_descriptions(view: View, function: str) -> list[Note]:
@@ -518,24 +540,6 @@ def _log_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
         rows.append((_parse_log_time(line), level, message, records.format_code(rest) if rest else ""))
     empty = "No recent lines on this machine. A process in the foreground logs to its terminal."
     return Table("Log", ("Time", "Level", "Message", "Fields"), rows, empty)
-
-
-def _build_attempts_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
-    rows = [
-        (
-            _parse_log_time(line),
-            link(position, "trace", subject=position),
-            str(fields.get("attempt", fields.get("attempts", ""))),
-            str(fields.get("reason", "")),
-            Status("retried", "warning") if fields["action"] == "retry" else Status("dead letter", "bad"),
-        )
-        for line in lines
-        if (fields := line.fields) and fields.get("action") in ("retry", "dead_letter.stored")
-        for position in [f"{fields.get('topic')}:{fields.get('partition')}:{fields.get('offset')}"]
-    ]
-    newest = view.limit(rows, ROWS_MAX, "failed attempts, the newest,")
-    empty = f"None in the last {_LOG_LINES_READ:,} lines of the log."
-    return Table("Failed attempts", ("Time", "Event", "Attempt", "Error", "Outcome"), newest, empty)
 
 
 # Dead letters.

@@ -65,6 +65,11 @@ def format_position(record: FailingRecord) -> str:
     return f"{record.topic}:{record.partition}:{record.offset}"
 
 
+def describe_error(record: FailingRecord) -> str:
+    """Returns the newest error, with the name of the file and the line that raised it."""
+    return f"{record.error} ({record.location.rpartition('/')[2]})" if record.location else record.error
+
+
 def describe_attempts(record: FailingRecord) -> str:
     """Returns for example `18 of 1,000`."""
     text = f"{record.attempts:,} of {record.attempts_max:,}"
@@ -86,4 +91,4 @@ def describe(record: FailingRecord, now_ms: int) -> str:
     age = times.format_duration(max(1, (now_ms - record.since_ms) // 1000))
     place = f"at {format_position(record)}" + (", before the rest of its partition" if record.holds_partition else "")
     details = f"{place}; attempts: {describe_attempts(record)}; {describe_end(record, now_ms)}"
-    return f"{subject} has failed for {age} ({details}): {record.error}"
+    return f"{subject} has failed for {age} ({details}): {describe_error(record)}"

@@ -104,7 +104,7 @@ async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> N
     await visit.task(shows="Waits for approval")
     await visit.task(shows="2 could not be handled", picture="overview")
     await visit.frequent(("charge", "payment.taken"), shows='"customer": "alan"', picture="function")
-    await visit.frequent("charge", "Attempts and logs", shows="the bank did not confirm 120000 cents")
+    await visit.frequent("charge", "Log", shows="the bank did not confirm 120000 cents")
     await visit.frequent("ship", "Tables and timers", shows='"spent_cents": 165800')
     await visit.browser.wait_for_text("review.wanted")
     await visit.frequent("Dead letters", "#0", shows="raise TemporaryError")
@@ -139,7 +139,7 @@ async def test_an_open_page_shows_new_events_as_text(visit: Visit) -> None:
     await visit.task("Topics", "order.placed", shows="Last events")
     await visit.scene.order((MARKUP, MARKUP, -1))
     await visit.browser.wait_for_text(MARKUP)
-    for clicks in (("charge", "Events"), ("Dead letters",), ("Dead letters", "#2"), ("charge", "Attempts and logs")):
+    for clicks in (("charge", "Events"), ("Dead letters",), ("Dead letters", "#2"), ("charge", "Log")):
         await visit.task(*clicks, shows=MARKUP)
         assert await visit.browser.run("document.querySelectorAll('#injected, main img').length") == 0
     written = "(() => { try { document.body.innerHTML = 'text' } catch (error) { return error.name } })()"
@@ -261,7 +261,7 @@ TOUR: list[tuple[tuple[str, ...], str]] = [
     ((), "Functions and topics"),
     (("Functions",), "Failed attempts"),
     (("charge", "Events"), "Last events"),
-    (("charge", "Attempts and logs"), "Outcome"),
+    (("charge", "Log"), "Message"),
     (("Dead letters", "#0"), "Stack trace"),
     (("Processes", "gateway"), "Log"),
     (("Volumes",), "Quorum line"),

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import datetime
 import operator
+import re
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
 import pytest
+from rich.text import Text
 from tests.cloud.kms.local_system import run_kms
 from tests.framework.dashboard import shop
 from tests.framework.dashboard.pages import build_bulk_click, fetch_page, find_actions, send, sign_token
@@ -20,6 +22,7 @@ from tests.support.waiting import eventually
 
 from sixfold import Context, Event, PermanentError, Publisher, Retry, TimeOrder, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
+from sixfold.cli import functions as function_commands
 from sixfold.dashboard import panel, panels, records
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
@@ -147,6 +150,41 @@ async def test_the_key_that_events_wait_behind_is_shown(tmp_path: Path, monkeypa
             await Publisher(bus, source="/test").publish(Sold(shop="north"), Sold(shop="north"))
             await eventually(lambda: shows_key("overview"), "the overview names the key", 60)
             assert await shows_key("functions?name=deliver")
+
+
+@pytest.mark.slow
+async def test_the_newest_error_stands_beside_its_key_without_a_log_file(tmp_path, monkeypatch) -> None:
+    @function(on=Sold, ordering="key", concurrency=4, retry=Retry(attempts_max=1000, backoff_s=0.01, backoff_max_s=1))
+    async def deliver(sold: Sold, ctx: Context) -> None:
+        raise ConnectionError("connection refused") if ctx.attempt == 1 else ValueError("account is [/b] locked")
+
+    monkeypatch.setattr(runner, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
+    location = buses.BusLocation("embedded:", tmp_path)
+    async with run_kms(location) as system, buses.open_bus(location) as bus:
+        await runner.create_topics(bus, [deliver])
+        own = Process(name="deliver", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
+        token = sign_token(system)
+
+        async def find_row():
+            page = await fetch_page(system, "functions", token)
+            if "'deliver'" in str(page):
+                page = await fetch_page(system, "functions?name=deliver", token)
+            rows = [block["rows"][0] for block in page["blocks"] if block.get("title") == "Failing events"]
+            return rows and "locked" in rows[0][1] and rows[0]
+
+        async with run_workers(own, [deliver]):
+            await Publisher(bus, source="/test").publish(Sold(shop="north"))
+            key, error, attempts, since, end, _ = await eventually(find_row, "the page has the second error", 60)
+            reports = await function_commands.read_latest_reports(own)
+            running = await function_commands._summarize(own, "deliver", reports["deliver"])
+    assert (key["text"], since["kind"]) == ("north", "age")
+    assert error.startswith("ValueError: account is [/b] locked (test_functions.py:")
+    assert attempts.endswith(" of 1,000")
+    assert re.fullmatch(r"it becomes a dead letter in about 1\d(\.\d)? min", end)
+    line = Text.from_markup(function_commands._format_status(running)).plain.splitlines()[-1]
+    assert line.startswith("the key 'north' has failed for ")
+    assert line.endswith(f" min): {error}")
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from tests.support.waiting import eventually
 
 from sixfold import Batch, PerKey, Retry, function
 from sixfold import clock as clocks
+from sixfold.bus.base import BusUnavailableError, DiskFullError
 from sixfold.telemetry import failing_records, repeat_filter
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import retry
@@ -152,6 +153,26 @@ async def test_an_outage_has_no_time_at_which_the_function_gives_up():
         await eventually(lambda: shop.report().failing_count == 2, "both have failed")
         record = await shop.fail(3)
     assert (record.attempts, record.excused, record.gives_up_at_ms) == (1, 2, None)
+
+
+async def test_each_new_error_of_the_bus_is_logged(monkeypatch):
+    faults = [BusUnavailableError("no broker"), BusUnavailableError("no broker"), DiskFullError("the disk is full")]
+    shop = Shop(None)
+    with capture_logs() as logs:
+        async with shop.run():
+            committer = shop.harness.worker(shop.function)._committer
+            send = committer._send
+
+            async def fail_or_send(batches):
+                if faults:
+                    raise faults.pop(0)
+                await send(batches)
+
+            monkeypatch.setattr(committer, "_send", fail_or_send)
+            await shop.harness.publish(Order(number=1))
+            await eventually(lambda: any(line.get("action") == "commit.resumed" for line in logs), "it is committed")
+    reasons = [line["reason"] for line in logs if line.get("action") == "commit.waiting"]
+    assert reasons == ["no broker", "the disk is full"]
 
 
 def test_the_waits_are_summed_for_any_number_of_attempts():
