@@ -214,7 +214,7 @@ ROWS_MAX = 200
 """Maximum number of log lines that are shown."""
 _LOG_LINES_READ = 2_000
 _NOTICES_S = 15.0
-_LOG_COLUMNS = ("timestamp", "process", "level", "event", "pid", "action")
+_LOG_COLUMNS = ("timestamp", "process", "level", "event", "reason", "error", "pid", "action")
 _TABS = {
     "": "Events",
     "lag": "Lag",
@@ -535,7 +535,8 @@ def _log_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
     for line in view.limit(lines, ROWS_MAX, "lines of the log, the newest,"):
         fields = line.fields or {"event": line.text}
         rest = {name: value for name, value in fields.items() if name not in _LOG_COLUMNS}
-        message = blocks.shorten(str(fields["event"]), records.VALUE_CHARS_MAX)
+        parts = [str(fields[name]) for name in ("event", "reason", "error") if fields.get(name)]
+        message = blocks.shorten(": ".join(parts), records.VALUE_CHARS_MAX)
         level = blocks.status(str(fields.get("level", "output")))
         rows.append((_parse_log_time(line), level, message, records.format_code(rest) if rest else ""))
     empty = "No recent lines on this machine. A process in the foreground logs to its terminal."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from typing import Annotated
 
 import msgspec
 import pytest
@@ -10,7 +11,7 @@ from structlog.testing import capture_logs
 from tests.framework.sample_events import Order
 from tests.support.waiting import eventually
 
-from sixfold import Batch, PerKey, Retry, function
+from sixfold import Batch, Event, Field, PerKey, Retry, encryption, function
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, DiskFullError
 from sixfold.telemetry import failing_records, repeat_filter
@@ -145,6 +146,35 @@ async def test_the_report_has_no_secret(monkeypatch):
     shop = Shop(OSError("postgres://shop:hunter2@db rejects k-4711-abc"))
     async with shop.run(1):
         assert (await shop.fail(1)).error == "OSError: postgres://shop:[hidden]@db rejects [hidden]"
+
+
+class Paid(Event, topic="failing.paid", key="id"):
+    id: str
+    card: Annotated[str, Field(encrypted=True, key="alias/cards")]
+
+
+async def test_the_report_has_no_encrypted_field_and_says_why_one_cannot_be_read(monkeypatch):
+    @function(on=Paid, retry=Retry(**WAITS))
+    async def charge(paid):
+        raise ValueError(f"{paid.card} is declined")
+
+    async with Harness(charge, clock=ManualClock()) as harness:
+        await harness.publish(Paid(id="1", card="4111 1111"))
+        worker = harness.worker(charge)
+
+        def find(text):
+            worker.update_gauges()
+            return [record for record in worker.counters.failing if text in record.error]
+
+        assert await eventually(lambda: find("ValueError (only the log has its message"), "the handler has failed")
+        assert "4111" not in repr(worker.counters.report())
+
+        async def decrypt(*_):
+            raise encryption.KeyServiceUnavailableError("KMS does not respond")
+
+        monkeypatch.setattr(encryption, "decrypt", decrypt)
+        (record,) = await eventually(lambda: harness.clock.advance(2) or find("KMS does not respond"), "it waits")
+        assert record.gives_up_at_ms is None
 
 
 async def test_an_outage_has_no_time_at_which_the_function_gives_up():
