@@ -199,7 +199,7 @@ _BROKERS_ERRORS = "aiokafka.errors"
 
 
 def redact(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """A structlog processor that replaces secret values and Authorization headers by `[hidden]`."""
+    """A structlog processor that replaces secret values, passwords of URLs and Authorization headers by `[hidden]`."""
     return {name: _redact_value(name, value, 0) for name, value in event.items()}
 
 
@@ -221,7 +221,7 @@ def _redact_value(name: str, value: Any, depth: int) -> Any:
     if depth > _DEPTH_MAX:
         return HIDDEN
     if isinstance(value, str):
-        return _BEARER.sub(rf"\1 {HIDDEN}", value)
+        return _BEARER.sub(rf"\1 {HIDDEN}", _URL_PASSWORD.sub(rf"\1{HIDDEN}", value))
     if isinstance(value, int | float | None):
         return value
     if isinstance(value, list | tuple | set):

@@ -130,6 +130,11 @@ def test_a_value_with_a_secret_name_is_hidden(name: str) -> None:
         assert logs.redact(None, "info", {name: value}) == {name: logs.HIDDEN}
 
 
+def test_the_password_of_a_url_in_an_error_is_hidden() -> None:
+    line = logs.redact(None, "warning", {"reason": "postgres://shop:hunter2@db:5432/shop is down"})
+    assert line == {"reason": "postgres://shop:[hidden]@db:5432/shop is down"}
+
+
 def format_line(second: int, event: str, **fields: str) -> str:
     return json.dumps(
         {"event": event, "level": "info", "timestamp": f"2026-01-01T00:00:{second:02}.000000Z"} | fields,
