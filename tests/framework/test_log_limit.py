@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 import structlog
 
-from sixfold.telemetry import log_limit, logs, repeat_filter
+from sixfold.concurrency import repeat_filter
+from sixfold.telemetry import log_limit, logs
 
 ReadLog = Callable[[], list[dict[str, Any]]]
 

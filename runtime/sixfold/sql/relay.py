@@ -25,6 +25,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, topics
 from sixfold.bus import is_same_log
+from sixfold.concurrency.repeat_filter import RepeatFilter, remove_values
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
@@ -35,7 +36,6 @@ from sixfold.sql.outbox_table import Backlog, Predecessor, Row
 from sixfold.sql.poller import Poller
 from sixfold.sql.row_publisher import RowPublisher
 from sixfold.telemetry.metrics import NO_PROGRESS, Counters
-from sixfold.telemetry.repeat_filter import RepeatFilter, remove_values
 
 POLL_INTERVAL_S = 0.05
 MEASURE_INTERVAL_S = 1.0

@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 from sixfold import errors
-from sixfold.telemetry.repeat_filter import remove_values
+from sixfold.concurrency.repeat_filter import remove_values
 
 WINDOW_S = 60.0
 REPEATS_MAX = 3
@@ -93,11 +93,13 @@ class LogLimit:
                 getattr(structlog.get_logger(), fields.pop("level"))(**fields)
 
 
-def _describe_exception(exc_info: Any) -> Hashable:
+def _describe_exception(exc_info: Any) -> str:
     error = sys.exception() if exc_info is True else exc_info
     if isinstance(error, tuple):
         _, error, _ = error
-    return (type(error), remove_values(errors.get_message(error))) if isinstance(error, BaseException) else None
+    if not isinstance(error, BaseException):
+        return ""
+    return f"{type(error).__name__}: {remove_values(errors.get_message(error))}"
 
 
 def _describe_kind(line: Line) -> Hashable:

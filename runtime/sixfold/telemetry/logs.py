@@ -27,8 +27,8 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.concurrency.repeat_filter import remove_values
 from sixfold.telemetry import log_limit
-from sixfold.telemetry.repeat_filter import remove_values
 from sixfold_events import models
 
 # Reading log files: the last lines of several processes sorted by time, and new lines.

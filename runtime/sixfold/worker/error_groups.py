@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sixfold.telemetry.repeat_filter import remove_values
+from sixfold.concurrency.repeat_filter import remove_values
 
 GROUPS_MAX = 50
 """After this number of groups, a new message counts only by its error type."""

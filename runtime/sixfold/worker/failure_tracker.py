@@ -12,9 +12,9 @@ from typing import NamedTuple
 from sixfold import clock as clocks
 from sixfold import encryption, times, tracebacks
 from sixfold.bus.base import Record
+from sixfold.concurrency.repeat_filter import VARIANTS_MAX, remove_values
 from sixfold.declaration.functions import AnyFunction
 from sixfold.telemetry.failing_records import Failure
-from sixfold.telemetry.repeat_filter import VARIANTS_MAX, remove_values
 from sixfold.worker import retry
 from sixfold.worker.blockers import format_key
 from sixfold.worker.outage import CallFailedError

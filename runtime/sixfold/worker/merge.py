@@ -34,8 +34,8 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, UnknownTopicError
+from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.declaration.functions import AnyFunction
-from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.queues import Run, Submit

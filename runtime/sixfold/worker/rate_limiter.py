@@ -28,10 +28,10 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
+from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.partition import Partition
 from sixfold.worker.rate_schedule import ROUNDING_S, Claim, Permits, Schedule
 

@@ -14,7 +14,8 @@ from tests.support.waiting import eventually
 from sixfold import Batch, Event, Field, PerKey, Retry, encryption, function
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, DiskFullError
-from sixfold.telemetry import failing_records, repeat_filter
+from sixfold.concurrency import repeat_filter
+from sixfold.telemetry import failing_records
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import retry
 from sixfold_events.types.system import FailingRecord, FunctionReport

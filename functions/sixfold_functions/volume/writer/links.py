@@ -11,8 +11,8 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, Channel
+from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter

@@ -13,10 +13,10 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, origin, times
 from sixfold.bus.base import BusUnavailableError, FencedError, Record
+from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
-from sixfold.telemetry.repeat_filter import RepeatFilter
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time import rounds
 from sixfold.worker.event_time.partition import NO_CHECKPOINT, TimeOrderedPartition

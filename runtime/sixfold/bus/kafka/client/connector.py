@@ -25,7 +25,7 @@ from sixfold.bus.kafka.client.broker_connection import BrokerConnection, OnClose
 from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
-from sixfold.telemetry.repeat_filter import RepeatFilter
+from sixfold.concurrency.repeat_filter import RepeatFilter
 
 RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker, and after a rejected login. `retry_backoff_ms`
