@@ -73,8 +73,8 @@ class Connector:
         self._rejection = ""
         """Why a broker rejected this client, if no login has succeeded since."""
         self._logged: set[str] = set()
-        self._outage_errors = RepeatFilter()
         """The rejections since the last successful login."""
+        self._outage_errors = RepeatFilter()
         self._status_changed = asyncio.Event()
         self._disconnected: set[Any] = set()
         """aiokafka's network clients that wait for new addresses."""
