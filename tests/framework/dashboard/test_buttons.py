@@ -255,11 +255,24 @@ def test_a_signal_reaches_only_the_run_and_the_wait_that_were_shown(cloud: Cloud
     assert "parcel" in person.confirm_invalid("{}")
     assert person.confirm(sample) == ("good", "The run valuable-1 is now completed.")
     assert read_statuses(cloud, "valuable-1", "valuable-2") == ["completed", "running"]
-    assert len(read_records(cloud, "depot.signed")) == 1
+    assert [record.key for record in read_records(cloud, "depot.signed")].count(b"valuable-1") == 1
 
     person.open("workflows?name=deliver&run=valuable-2")
     person.loop.call(person.browser.click, "Topic depot.signed")
     person.see("Publish depot.signed")
+
+
+def test_without_the_code_of_a_workflow_its_signal_is_published_with_the_id_of_the_run(
+    cloud: Cloud, person: Person, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sixfold.dashboard.workflows.WorkflowFunction", type(None))  # as for a released workflow
+    start_runs(cloud, "running", "released-1", "released-2")
+    person.open("workflows?name=deliver&run=released-2")
+    person.click("Publish depot.signed")
+    start_runs(cloud, "running", "released-3")
+    assert "Published to depot.signed" in person.confirm().text
+    eventually_sync(lambda: read_statuses(cloud, "released-2") == ["completed"], "it has its signal")
+    assert read_statuses(cloud, "released-1", "released-3") == ["running", "running"]
 
 
 def test_resume_takes_the_failed_runs_that_were_listed(cloud: Cloud, person: Person) -> None:
