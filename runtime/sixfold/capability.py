@@ -11,7 +11,7 @@ import functools
 import importlib
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal
 
 from sixfold import errors, platform
@@ -62,14 +62,57 @@ class Store:
     """Whether it keeps growing while the system is used, until an operator acts."""
 
 
+WorkStatus = Literal[
+    "no writes",
+    "halted",
+    "gone",
+    "stalled",
+    "blocked",
+    "failing",
+    "stuck",
+    "dead letters",
+    "failed",
+    "unknown",
+    "stopped",
+    "degraded",
+    "skipping",
+    "waiting",
+    "paused",
+    "",
+]
+"""What a problem means for work, the most urgent first. Empty for a problem of the set-up."""
+
+
 @dataclass(frozen=True)
 class Problem:
-    """Something that a check of `sixfold doctor` has found, and how to fix it."""
+    """Something that a check has found, and how to fix it.
+
+    `sixfold doctor` shows all problems. The overview and `sixfold status` show those of `Capability.work_checks` that
+    have a `status`. Such a problem also needs a `subject` and a `consequence`.
+    """
 
     description: str
     fix: str
     is_warning: bool = False
     """Whether the system works in spite of it."""
+    _: KW_ONLY
+    status: WorkStatus = ""
+    subject: str = ""
+    """The name of the function, volume, pipeline or other thing that has the problem."""
+    consequence: str = ""
+    """What happens if nobody acts."""
+    since_ms: int | None = None
+    """Since when its oldest work waits, or else when it began, in Unix milliseconds; None if that is unknown."""
+    count: int | None = None
+    """The number of events, dead letters or runs that it affects."""
+    panel: str = ""
+    """With `query`, its page in the dashboard."""
+    query: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether work fails, and does not only wait. Such a problem is shown in red."""
+        return not self.is_warning or self.status in ("blocked", "failing", "dead letters", "failed")
 
     @classmethod
     def from_error(cls, error: object, *, is_warning: bool = False) -> Problem:
@@ -143,6 +186,9 @@ class Capability:
     bus_checks: Mapping[str, str] = field(default_factory=dict)
     """Like `checks`, for `async def problems(process: Process) -> AsyncIterator[Problem]`. They are skipped while the bus
     does not run."""
+    work_checks: Mapping[str, str] = field(default_factory=dict)
+    """Like `bus_checks`, for work that does not succeed. The overview and `sixfold status` show their problems too. They
+    must be cheap, because the gateway repeats them every few seconds while somebody looks."""
     deep_checks: Mapping[str, str] = field(default_factory=dict)
     """Like `checks`, for `sixfold doctor --deep`. They read all stored data, and show their progress with a `Wait`."""
     state_files: tuple[str, ...] = ()

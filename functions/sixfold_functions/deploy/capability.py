@@ -45,6 +45,7 @@ capability = Capability(
         "sixfold_functions.deploy.revision.sources:TOKEN_FILE",
     ),
     bus_checks={"revisions": "sixfold_functions.deploy.checks:check_revisions"},
+    work_checks={"deployments": "sixfold_functions.deploy.checks:check_deployments"},
     deep_checks={
         "artifacts": "sixfold_functions.shared.artifact_check:check_artifacts",
         "signing-key": "sixfold_functions.deploy.signed_command:problems",

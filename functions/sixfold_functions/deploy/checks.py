@@ -1,4 +1,4 @@
-"""The check `revisions` of `sixfold doctor`. It changes nothing."""
+"""The checks `revisions` and `deployments`. They change nothing."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 from sixfold.capability import Problem
 from sixfold.process import Process
+from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model, owners
 from sixfold_functions.shared import content_store
 from sixfold_functions.shared.content_store import Owner
@@ -26,3 +27,32 @@ async def check_revisions(process: Process) -> AsyncIterator[Problem]:
                 f"in {objects.directory}; new instances and rollbacks to it fail",
                 "run its pipeline again, or upload and deploy it again",
             )
+
+
+def is_waiting(deployment: DeploymentChanged) -> bool:
+    """Whether an active deployment waits for a person."""
+    return deployment.paused or deployment.status == model.READY
+
+
+async def check_deployments(process: Process) -> AsyncIterator[Problem]:
+    """Finds deployments that wait for a person."""
+    if not await process.require_bus().count_partitions([DeploymentChanged.__event__.topic]):
+        return
+    for deployment in list(filter(is_waiting, (await client.read_history(process)).active.values())):
+        deployment_id = deployment.deployment_id
+        cause = "waits for the traffic to be switched"
+        consequence = "it stops at the end of its waiting time, and the old instances keep the traffic"
+        if deployment.paused:
+            cause = "is paused"
+            consequence = "it stays half done, and the later deployments of its group wait"
+        yield Problem(
+            f"{deployment_id} of the revision {deployment.revision[:12]} {cause}",
+            f"`sixfold deploy resume {deployment_id}`, or `sixfold deploy stop {deployment_id}`",
+            is_warning=True,
+            status="paused" if deployment.paused else "waiting",
+            subject=f"Deployment to {deployment.application}/{deployment.group}",
+            consequence=consequence,
+            since_ms=deployment.changed_at_ms,
+            panel="deployments",
+            query={"id": deployment_id},
+        )

@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any
 
+from sixfold.capability import Problem
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import (
     Action,
@@ -26,7 +27,7 @@ from sixfold.dashboard.blocks import (
 )
 from sixfold.dashboard.panel import Panel, View
 from sixfold_events.types.deploy import DeploymentChanged
-from sixfold_functions.deploy import catalog, client, model
+from sixfold_functions.deploy import catalog, checks, client, model
 from sixfold_functions.deploy.api import deployments, revisions
 from sixfold_functions.deploy.api.request import build_arn
 
@@ -276,7 +277,16 @@ async def _list_notices(view: View) -> list[Sequence[Cell]]:
             [*await _build_actions(view, history, deployment)],
         )
         for deployment in await _filter_visible(view, list(history.active.values()))
+        if not checks.is_waiting(deployment)
     ]
+
+
+async def _build_problem_actions(view: View, problem: Problem) -> list[Action] | None:
+    history = await client.read_history(view.process)
+    deployment = history.active.get(problem.query["id"])
+    if deployment is None or not await _filter_visible(view, [deployment]):
+        return None
+    return await _build_actions(view, history, deployment)
 
 
 panel = Panel(
@@ -288,4 +298,5 @@ panel = Panel(
     permission="codedeploy:ListDeployments",
     resource=build_arn("deploymentgroup", "*"),
     notices=_list_notices,
+    problem_actions=_build_problem_actions,
 )

@@ -23,7 +23,7 @@ capability = Capability(
     panels=("sixfold_functions.mysql.panels:panel",),
     routes="sixfold_functions.mysql.routes:routes",
     commands="sixfold_functions.mysql.cli:app",
-    bus_checks={"databases": "sixfold_functions.mysql.checks:check_databases"},
+    work_checks={"databases": "sixfold_functions.mysql.checks:check_databases"},
     formats=(Format(name="mysql.log", summary="Records and snapshots of databases", version=1),),
     in_every_zone=True,
     home_only=("mysql.backup", "mysql.rows"),

@@ -1,13 +1,19 @@
-"""The check `databases` of `sixfold doctor`. It reads the servers' reports, and changes nothing."""
+"""The check `databases`. It reads the servers' reports, and changes nothing.
+
+`sixfold doctor` shows all its problems. The overview and `sixfold status` show those with a status.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import functools
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from sixfold import clock as clocks
 from sixfold.capability import Problem
 from sixfold.process import Process
+from sixfold.supervisor import control
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,
@@ -36,49 +42,77 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
             process, f"database {database.name}", database.kms_key, database.data_key
         ):
             yield problem
-    statuses = await asyncio.gather(*(client.status(process, database) for database in databases))
+    statuses = await asyncio.gather(*(_read_status(process, database) for database in databases))
+    system = await control.find_status(process.data_dir, control.SYSTEM) if databases else None
+    now_ms = clocks.now_ms(process.clock)
     for database, status in zip(databases, statuses, strict=True):
         for problem in (
+            *find_outages(status, system, now_ms),
             *find_commit_problems(status),
             *status.placement_problems,
-            *find_server_problems(status),
+            *find_server_problems(status, system),
             *find_activity_problems(status),
             *find_repairs(status, await gaps.load(process, database.volume)),
-            *find_backup_problems(database, status.backup_check, clocks.now_ms(process.clock)),
+            *find_backup_problems(database, status.backup_check, now_ms),
             *find_row_problems(database.name, await progress.load(process, database)),
         ):
-            yield problem
+            name = database.name
+            yield dataclasses.replace(problem, subject=f"Database {name}", panel="databases", query={"name": name})
+
+
+async def _read_status(process: Process, database: DatabaseDefined) -> client.DatabaseStatus:
+    """Waits longer only for nodes that may be slow, and not for those that are known to be down."""
+    status = await client.status(process, database, timeout_s=1.0)
+    return await client.status(process, database) if status.volume.is_quorum_unknown else status
+
+
+def _find_down_since_ms(system: control.SystemStatus | None, name: str) -> int | None:
+    return system.find_down_since_ms(name) if system else None
+
+
+def find_outages(status: client.DatabaseStatus, system: control.SystemStatus | None, now_ms: int) -> Iterator[Problem]:
+    """Finds why a database cannot commit, or soon cannot. `system` tells since when its processes are down."""
+    name = status.name
+    volume = status.volume
+    primary = client.find_primary(status.servers)
+    details = f"sixfold volume status --volume {volume.volume}"
+    volume_fix = f"start its storage nodes, or free their disks; see: {details}"
+    since_ms = _find_down_since_ms(system, f"mysql.storage.{name}")
+    if since_ms is None and primary and primary.commit_wait_ms:
+        since_ms = now_ms - primary.commit_wait_ms
+    create = functools.partial(Problem, status="no writes", consequence="no transaction commits", since_ms=since_ms)
+    if not volume.writable:
+        fix = f"{volume.describe_remedy()}; see also: {details}"
+        if volume.is_quorum_unknown:
+            description = f"commits of {name} may wait: {volume.describe_unknown_quorum()}"
+            yield create(description, fix, status="unknown", consequence="its transactions may not commit")
+        else:
+            yield create(f"commits of {name} wait: fewer than four copies of its volume accept writes", fix)
+    elif primary and primary.commit_wait_ms > client.COMMIT_WAIT_MS_MAX:
+        yield create(
+            f"commits of {name} have waited for its volume for {primary.commit_wait_ms // 1000:,} s", volume_fix
+        )
+    elif volume.responding_nodes < len(volume.nodes):
+        description = f"only {volume.responding_nodes} of {len(volume.nodes)} storage nodes of {name} respond"
+        consequence = "commits stop when fewer than four respond"
+        yield create(description, volume_fix, is_warning=True, status="degraded", consequence=consequence)
+    if primary is None:
+        yield create(
+            f"{name} has no primary: {client.describe(status.servers)}",
+            f"start its servers with `sixfold start mysql.server.{name}` or `sixfold up`; if they run, see: sixfold "
+            f"mysql status {name}",
+            since_ms=_find_down_since_ms(system, f"mysql.server.{name}"),
+        )
 
 
 def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
-    """Finds why a database cannot commit, or why its commits are not durable."""
+    """Finds commits that were not verified, or that slow the replicas down."""
     name = status.name
     primary = client.find_primary(status.servers)
-    volume_fix = (
-        f"start its storage nodes, or free their disks; see: sixfold volume status --volume {status.volume.volume}"
-    )
-    if not status.volume.writable:
-        fix = f"{status.volume.describe_remedy()}; see also: sixfold volume status --volume {status.volume.volume}"
-        if status.volume.is_quorum_unknown:
-            yield Problem(f"commits of {name} may wait: {status.volume.describe_unknown_quorum()}", fix)
-        else:
-            yield Problem(f"commits of {name} wait: fewer than four copies of its volume accept writes", fix)
-    elif primary and primary.commit_wait_ms > client.COMMIT_WAIT_MS_MAX:
-        yield Problem(
-            f"commits of {name} have waited for its volume for {primary.commit_wait_ms // 1000:,} s", volume_fix
-        )
-    elif status.volume.responding_nodes < len(status.volume.nodes):
-        count = f"{status.volume.responding_nodes} of {len(status.volume.nodes)}"
-        yield Problem(f"only {count} storage nodes of {name} respond", volume_fix, is_warning=True)
     if primary and primary.unverified_ms:
         fix = f"check those values, and end this warning with: sixfold mysql verify {name}"
         yield Problem(f"{name}: {client.describe_unverified(primary)}", fix, is_warning=True)
-    if primary is None:
-        yield Problem(
-            f"{name} has no primary: {client.describe(status.servers)}",
-            f"start its servers with `sixfold up`; if they run, see: sixfold mysql status {name}",
-        )
-    elif primary.tables_without_key:
+    if primary and primary.tables_without_key:
         yield Problem(
             f"tables of {name} without a primary key slow replicas down: {', '.join(primary.tables_without_key)}",
             "add a primary key to each",
@@ -86,7 +120,7 @@ def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
         )
 
 
-def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
+def find_server_problems(status: client.DatabaseStatus, system: control.SystemStatus | None) -> Iterator[Problem]:
     """Finds servers that could not take over now, or soon cannot."""
     if len(status.servers) == 1:
         yield Problem(
@@ -97,24 +131,29 @@ def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
         )
     has_standby = any(server.role == election.REPLICA and not server.disk_problem for server in status.servers)
     for server in status.servers:
-        yield from _find_problems_of_server(status.name, server, has_standby=has_standby)
+        since_ms = _find_down_since_ms(system, f"mysql.server.{status.name}.{server.server}")
+        yield from _find_problems_of_server(status.name, server, since_ms, has_standby=has_standby)
 
 
-def _find_problems_of_server(name: str, server: DatabaseServerReported, *, has_standby: bool) -> Iterator[Problem]:
+def _find_problems_of_server(
+    name: str, server: DatabaseServerReported, since_ms: int | None, *, has_standby: bool
+) -> Iterator[Problem]:
     subject = f"server {server.server} of {name}"
     process = f"mysql.server.{name}.{server.server}"
     disk_fix = f"free some space or repair the disk of mysql/{name}/servers/{server.server} on {server.host}"
+    consequence = "this server cannot take over" if has_standby else "no other server can take over from the primary"
+    create_outage = functools.partial(Problem, status="degraded", consequence=consequence, since_ms=since_ms)
     if server.disk_problem:
-        yield Problem(f"{subject} cannot store commits: {server.disk_problem}", disk_fix)
+        yield create_outage(f"{subject} cannot store commits: {server.disk_problem}", disk_fix)
         return
     if server.disk_free_bytes is not None and server.disk_free_bytes < FREE_BYTES_LOW:
         yield Problem(f"{subject} has {server.disk_free_bytes / 1e6:,.0f} MB free", disk_fix, is_warning=True)
     if server.role == client.SILENT:
         fix = f"start it with `sixfold start {process}`, or on its own machine"
-        yield Problem(f"{subject} is not running, or cannot reach the bus", fix, is_warning=has_standby)
+        yield create_outage(f"{subject} is not running, or cannot reach the bus", fix, is_warning=has_standby)
     elif server.role not in (election.PRIMARY, election.REPLICA):
         is_stopped = server.role == election.STOPPED or server.failures > 0
-        yield Problem(
+        yield create_outage(
             f"{subject} is {server.role}{server.message and f' ({server.message})'}, so it cannot take over",
             f"if it stays so, see `sixfold logs {process}`; `sixfold start {process}` starts it",
             is_warning=has_standby or not is_stopped,
@@ -206,6 +245,9 @@ def find_backup_problems(
         yield Problem(
             f"the last test restore of {name} failed: {check.error}",
             f"correct the cause, and try again with: sixfold mysql snapshot {name}",
+            status="failed",
+            consequence="a restore from its backup may fail too",
+            since_ms=check.at_ms,
         )
     elif now_ms - check.at_ms > age_ms_max:
         yield Problem(
@@ -222,6 +264,8 @@ def find_row_problems(name: str, tables: Sequence[TableProgress]) -> Iterator[Pr
             yield Problem(
                 f"the row events of {name} to {table.topic} are stopped: {table.error}",
                 f"correct the cause; see: sixfold mysql rows list --database {name}",
+                status="halted",
+                consequence="the functions of that topic get no changes",
             )
         elif table.incomplete_since:
             yield Problem(

@@ -40,6 +40,7 @@ capability = Capability(
     command_groups={"gc": ("sixfold_functions.pipeline.cli.gc:gc", "Delete stored objects that nothing needs.")},
     zone_commands=("pipeline lint",),
     bus_checks={"pipeline-secrets": "sixfold_functions.pipeline.api.lost_secrets:check_secrets"},
+    work_checks={"pipelines": "sixfold_functions.pipeline.problems:check_pipelines"},
     security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
     deep_checks={"artifacts": "sixfold_functions.shared.artifact_check:check_artifacts"},
     state_files=(

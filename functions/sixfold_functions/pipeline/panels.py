@@ -8,6 +8,7 @@ import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from sixfold.capability import Problem
 from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import (
     Action,
@@ -73,12 +74,7 @@ def _format_commit(commit: str, message: str) -> list[Cell]:
 
 def _list_commits(execution: Execution) -> list[Cell]:
     """Returns the id and the subject of each commit that an execution works on."""
-    first_stage = [stage.name for stage in execution.declaration.stages[:1]]
-    runs = (run for run in work.list_succeeded_runs(execution) if run.stage in first_stage)
-    commits = {artifact.revision: artifact.summary for run in runs for artifact in run.artifacts.values()}
-    if not commits and execution.origin:
-        commits = {execution.origin.commit: execution.origin.message}
-    return [_format_commit(commit, message) for commit, message in commits.items() if commit]
+    return [_format_commit(commit, message) for commit, message in work.list_commits(execution).items()]
 
 
 def _describe(execution: Execution) -> dict[str, Cell]:
@@ -385,14 +381,20 @@ async def _list_notices(view: View) -> list[Sequence[Cell]]:
             continue
         for state in await _fetch_stages(view, name):
             for action in state["actionStates"]:
-                if (status := _to_status(action)).tone in ("warning", "bad", "busy"):
-                    execution, commits = await _read_stage(view, name, state)
+                if (status := _to_status(action)).tone == "busy":
+                    _, commits = await _read_stage(view, name, state)
                     execution_id = state["latestExecution"]["pipelineExecutionId"]
                     action_link = _link_pipeline(name, f"{state['stageName']} / {action['actionName']}", execution_id)
-                    run_id = action["latestExecution"]["actionExecutionId"]
-                    buttons = await _build_approval_actions(view, execution, run_id)
-                    rows.append((status, _link_pipeline(name, f"Pipeline {name}"), [action_link, *commits], [*buttons]))
+                    rows.append((status, _link_pipeline(name, f"Pipeline {name}"), [action_link, *commits], ""))
     return rows
+
+
+async def _build_problem_actions(view: View, problem: Problem) -> list[Action] | None:
+    name = problem.query["name"]
+    execution = await _find_execution(view, name, problem.query["execution"])
+    if execution is None or not await _is_allowed(view, "GetPipelineState", name):
+        return None
+    return await _build_approval_actions(view, execution, problem.query.get("run", ""))
 
 
 panel = Panel(
@@ -403,4 +405,5 @@ panel = Panel(
     show=_render,
     permission="codepipeline:ListPipelines",
     notices=_list_notices,
+    problem_actions=_build_problem_actions,
 )

@@ -46,6 +46,16 @@ def list_succeeded_runs(execution: Execution) -> list[Run]:
     return [*execution.inherited, *(run for run in action_runs if not run.replaced)]
 
 
+def list_commits(execution: Execution) -> dict[str, str]:
+    """Returns the message of each commit that an execution works on, by its id."""
+    first_stage = [stage.name for stage in execution.declaration.stages[:1]]
+    runs = (run for run in list_succeeded_runs(execution) if run.stage in first_stage)
+    commits = {artifact.revision: artifact.summary for run in runs for artifact in run.artifacts.values()}
+    if not commits and execution.origin:
+        commits = {execution.origin.commit: execution.origin.message}
+    return {commit: message for commit, message in commits.items() if commit}
+
+
 def build_work(execution: Execution, run: Run) -> Work:
     """Returns what is needed to run a pipeline action once: its settings, its input artifacts and its role.
 

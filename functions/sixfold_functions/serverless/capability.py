@@ -15,6 +15,7 @@ capability = Capability(
     needs_linux=True,
     security_warning="sixfold_functions.shared.sandbox:get_functions_warning",
     bus_checks={"released-functions": "sixfold_functions.serverless.host.checks:check_functions"},
+    work_checks={"released-functions": "sixfold_functions.serverless.host.checks:check_applications"},
     stores=(
         Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),
         Store("directory", "serverless/data", "the data directory of each application, until it is deleted"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from sixfold import capability
 from sixfold.dashboard import blocks, panels
 from sixfold.dashboard.blocks import (
     Action,
@@ -92,10 +93,11 @@ async def _list_functions(view: View, application: str) -> list[FunctionStatus]:
 
 
 async def _read_health(view: View, application: Application) -> dict[str, Health]:
-    inventory, snapshot = await panels.read_inventory(view)
+    _, snapshot = await panels.read_inventory(view)
+    letter_counts = await panels.count_dead_letters(view)
 
     async def count_letters(function: AnyFunction) -> int:
-        return await inventory.dead_letters.count(function, snapshot.sizes.get(function.dead_letter_topic, 0))
+        return letter_counts.get(function.name, 0)
 
     statuses = {name: entry.status for name, entry in snapshot.entries.items()}
     entries = await health.read(view.process, application, statuses, count_letters)
@@ -407,15 +409,16 @@ async def _list_notices(view: View) -> list[Sequence[Cell]]:
     catalog = await STORE.read(view.process)
     rows: list[Sequence[Cell]] = []
     for application in await _list_applications(view, catalog):
-        subject = _link_application(application.name)
         releases = changes.list_releases(catalog, application.name)
-        if releases and (releases[0].has_failed or releases[0].finished_at_ms is None):
+        if releases and releases[0].finished_at_ms is None:
             summary = blocks.shorten(client.summarize(releases[0]), _REASON_CHARS_MAX)
-            rows.append((_STATES[releases[0].state], subject, summary, ""))
-        for function in await _list_functions(view, application.name):
-            if (status := _to_status(function)).tone == "bad":
-                rows.append((status, subject, f"{function.function}: {_describe_problem(function)}", ""))
+            rows.append((_STATES[releases[0].state], _link_application(application.name), summary, ""))
     return rows
+
+
+async def _build_problem_actions(view: View, problem: capability.Problem) -> list[Action] | None:
+    application = (await STORE.read(view.process))[APPLICATIONS].get(problem.query["name"])
+    return [] if application and await _is_allowed(view, _READ, application) else None
 
 
 async def _describe_function(view: View, name: str) -> Cell:
@@ -436,5 +439,6 @@ panel = Panel(
     show=_render,
     permission="lambda:ListFunctions",
     notices=_list_notices,
+    problem_actions=_build_problem_actions,
     describe_function=_describe_function,
 )

@@ -59,10 +59,8 @@ capability = Capability(
         "sixfold_functions.volume.settings:HOME_STORE",
         "sixfold_functions.volume.settings:STORE_NOTE",
     ),
-    bus_checks={
-        "volume-quorum": "sixfold_functions.volume.checks:check_quorum",
-        "volume-keys": "sixfold_functions.volume.checks:check_keys",
-    },
+    bus_checks={"volume-keys": "sixfold_functions.volume.checks:check_keys"},
+    work_checks={"volume-quorum": "sixfold_functions.volume.checks:check_quorum"},
     deep_checks={
         "volumes": "sixfold_functions.volume.checks:check_nodes",
         "volume-backups": "sixfold_functions.volume.checks:check_backups",

@@ -1,8 +1,9 @@
-"""The checks of volumes that `sixfold doctor` runs. They change nothing."""
+"""The checks of volumes for `sixfold doctor`, and that of their writes for the overview too. They change nothing."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from sixfold_functions.volume import disk, settings
 from sixfold_functions.volume.backup import archive, verify
 from sixfold_functions.volume.client import VolumeClient, find_placement_problems
 from sixfold_functions.volume.encryption import key_topic
-from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.storage import control_files, frames, index
 
 REPLY_TIMEOUT_S = 5.0
@@ -25,7 +26,7 @@ REPLY_TIMEOUT_S = 5.0
 
 
 async def check_quorum(process: Process) -> AsyncIterator[Problem]:
-    """Finds that the default volume has no write quorum or is not in its zones, if this machine's system runs it.
+    """Finds that the default volume accepts no writes, lacks copies or is not in its zones, if this machine's system runs it.
 
     The check `databases` does the same for the volumes of databases.
     """
@@ -37,13 +38,38 @@ async def check_quorum(process: Process) -> AsyncIterator[Problem]:
     if not has_nodes and not await zone_client.load_reports(process.require_bus()):
         return
     async with VolumeClient(process.require_bus(), registry=process.registry, clock=process.clock) as client:
-        state = await client.status(timeout_s=REPLY_TIMEOUT_S)
+        state = await client.status(timeout_s=min(1.0, REPLY_TIMEOUT_S))
+        if not state.writable and any(node.state == "unknown" for node in state.nodes):  # they may only be slow
+            state = await client.status(timeout_s=REPLY_TIMEOUT_S)
+    create = functools.partial(
+        Problem,
+        fix=state.describe_remedy(),
+        subject=f"Volume {state.volume}",
+        since_ms=system.find_down_since_ms("volume.storage"),
+        panel="volumes",
+    )
+    nodes = ", ".join(f"{node.node} is {node.state}" for node in state.nodes if node.state != "up")
     if state.is_quorum_unknown:
         description = f"volume {state.volume} may have no write quorum: {state.describe_unknown_quorum()}"
-        yield Problem(description, state.describe_remedy())
+        yield create(description, status="unknown", consequence="its writes may wait, and then fail")
     elif not state.writable:
-        nodes = ", ".join(f"{node.node} is {node.state}" for node in state.nodes if node.state != "up")
-        yield Problem(f"volume {state.volume} has no write quorum: {nodes}", state.describe_remedy())
+        description = f"volume {state.volume} has no write quorum: {nodes}"
+        yield create(description, status="no writes", consequence="all its writes wait, and then fail")
+    elif state.has_no_writer and (writer := system.describe_problem("volume.writer")):
+        cause, _, fix = writer.rpartition("; ")
+        description = f"volume {state.volume} has no writer: {cause}"
+        yield create(
+            description,
+            fix=fix,
+            status="no writes",
+            consequence="its appends fail; reads still work",
+            since_ms=system.find_down_since_ms("volume.writer"),
+        )
+    elif any(node.state in ("down", "full") for node in state.nodes):
+        usable_count = sum(node.state not in ("down", "unknown", "full", "joining") for node in state.nodes)
+        consequence = f"writes stop when fewer than {quorum.FOUR_OF_SIX.write} nodes accept them; now {usable_count} do"
+        description = f"volume {state.volume} lacks copies: {nodes}"
+        yield create(description, is_warning=True, status="degraded", consequence=consequence)
     for problem in await find_placement_problems(process.require_bus(), state):
         yield problem
 

@@ -23,11 +23,14 @@ from sixfold.bus.base import (
     LATEST,
     Bus,
     BusError,
+    BusRejectedError,
     BusUnavailableError,
     Consumer,
     NewRecord,
+    Offsets,
     Record,
     TopicPartition,
+    UnknownTopicError,
 )
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.waits import Wait
@@ -36,6 +39,8 @@ from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 
 SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
 """Adds the schema of a topic's record to the registry. Raises DecodeError to skip the record, or TemporaryError."""
+_PROBE_GROUP = "sixfold-dashboard"
+"""A consumer group that never commits. Its lag is the size of each partition, which one request returns."""
 
 # Reading up to the current end: returns all records or raises, on both back ends.
 # An empty fetch only means that nothing arrived in time, because a broker may be slow or unavailable. The end is not
@@ -80,6 +85,24 @@ async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[To
     requested = list(partitions)
     ranges = await asyncio.gather(*(bus.offsets(partition) for partition in requested))
     return {partition: offsets.end for partition, offsets in zip(requested, ranges, strict=True)}
+
+
+async def read_sizes(bus: Bus, partition_counts: Mapping[str, int]) -> dict[str, int]:
+    """Returns the number of offsets in each topic. Transactions and compaction leave offsets without a record."""
+    topic_sizes = dict.fromkeys(partition_counts, 0)
+    try:
+        partition_sizes = await bus.lag(_PROBE_GROUP, list(partition_counts)) if partition_counts else {}
+    except BusRejectedError, UnknownTopicError:  # Kafka's ACLs do not know this group, or a topic was just deleted
+        partitions = [TopicPartition(name, index) for name, count in partition_counts.items() for index in range(count)]
+        offsets = await asyncio.gather(*map(bus.offsets, partitions), return_exceptions=True)
+        partition_sizes = {
+            tp: offset_range.end - offset_range.start
+            for tp, offset_range in zip(partitions, offsets, strict=True)
+            if isinstance(offset_range, Offsets)
+        }
+    for partition, records in partition_sizes.items():
+        topic_sizes[partition.topic] += records
+    return topic_sizes
 
 
 async def list_partitions(bus: Bus, topic: str) -> list[TopicPartition]:

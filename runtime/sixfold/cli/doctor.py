@@ -1,5 +1,7 @@
 """`sixfold doctor` examines a set-up. Capabilities add checks with `Capability.checks`.
 
+It also runs the checks of `gateway/attention.py`, which find work that does not succeed.
+
 No check changes anything. So the embedded bus is opened only while another process owns it: the first process that
 opens it becomes its owner, and writes to it.
 """
@@ -9,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,17 +28,20 @@ from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.cli import base, deep_checks, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
+from sixfold.cli.problems import format_problem
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.gateway import attention, function_problems
+from sixfold.gateway.function_monitor import FunctionMonitor
+from sixfold.gateway.function_status import FunctionStatus
 from sixfold.operations import stores
 from sixfold.process import Process
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.tls import settings as tls_settings
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
-from sixfold.worker import dead_letters, truncated_inputs
-from sixfold.workflows import store as workflow_store
+from sixfold.worker import truncated_inputs
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.zones import ZoneReported
 
@@ -45,11 +51,6 @@ FREE_BYTES_LOW = 2_000_000_000
 FREE_FILES_MIN = 1000
 LISTED_BYTES_MIN = 10_000_000
 """A smaller store is listed only if it grows, or with `--stores`."""
-RESTARTS_MAX = 3
-"""A process that was restarted more often gets a warning."""
-REPORT_AGE_MS_MAX = 24 * 3600 * 1000
-"""Older reports are ignored, because their function may have been removed."""
-STALL_REPORT_AGE_MS_MAX = 60_000
 CHECK_TIMEOUT_S = 60.0
 """Time limit of a check that waits for another process."""
 
@@ -99,12 +100,18 @@ async def run_checks(settings: base.Settings, port: int, *, deep: bool = False) 
         home_url = zones.get_home_url(settings.data_dir)
         for installed_capability in catalog.capabilities:
             if home_url and not installed_capability.in_every_zone:
-                names = (*installed_capability.checks, *installed_capability.bus_checks)
+                names = (
+                    *installed_capability.checks,
+                    *installed_capability.bus_checks,
+                    *installed_capability.work_checks,
+                )
                 checks |= dict.fromkeys(names, functools.partial(_skip_outside_home, home_url))
             for name, reference in installed_capability.checks.items():
                 checks.setdefault(name, functools.partial(_run_capability_check, reference, settings.data_dir))
-            for name, reference in installed_capability.bus_checks.items():
-                checks.setdefault(name, functools.partial(system.run_bus_check, reference))
+            on_bus = (installed_capability.bus_checks, installed_capability.work_checks)
+            for name in itertools.chain(*on_bus):  # both kinds can share a name
+                references = [by_name[name] for by_name in on_bus if name in by_name]
+                checks.setdefault(name, functools.partial(system.run_bus_checks, references))
         if deep:
             checks |= list_deep_checks(settings.data_dir, settings.bus_url, catalog)
         results = [await run_check(name, check) for name, check in checks.items()]
@@ -282,23 +289,19 @@ class _SystemChecks:
     async def check_processes(self) -> AsyncIterator[Problem]:
         """Finds processes that crash or are stopped, and a system that was killed."""
         data_dir = self._settings.data_dir
-        try:
+        with contextlib.suppress(control.NoSystemError):
             self._status = await control.send_request(data_dir, "status", timeout_s=CHECK_TIMEOUT_S / 2)
-        except control.NoSystemError:
-            if (recorded := system_file.read(data_dir)) is None:
-                raise _SkippedError("no system of `sixfold up` runs") from None
+        supervisors = list(filter(None, (self._status, await control.find_status(data_dir, control.DETACHED))))
+        if self._status is None and (recorded := system_file.read(data_dir)) is not None:
             yield Problem(
                 f"the system (pid {recorded.pid}) ended without a shutdown: it was killed, or the machine restarted",
                 "start it with `sixfold up`; if it ran out of memory, the kernel's log (dmesg) says so",
             )
-            return
-        for process in self._status.processes:
-            is_crashing = process.state == "waiting" or (process.state == "starting" and process.crashes > 0)
-            if is_crashing or process.restarts > RESTARTS_MAX:
-                description = f"{process.name} has ended unexpectedly ({process.reason}); restarts: {process.restarts}"
-                yield Problem(description, f"the cause is in {process.log}", is_warning=process.state == "running")
-            elif process.state == "stopped":
-                yield Problem(f"{process.name} is stopped", f"sixfold start {process.name}", is_warning=True)
+        elif not supervisors:
+            raise _SkippedError("no system of `sixfold up` runs")
+        for supervisor in supervisors:
+            for problem in attention.find_process_problems(supervisor.processes):
+                yield problem
 
     def check_port(self, port: int) -> Iterator[Problem]:
         """Reports a problem if `port` is not available for the gateway. Skips the check while Sixfold is running."""
@@ -356,57 +359,48 @@ class _SystemChecks:
             if self._settings.apps:
                 return
             raise _SkippedError("none runs, and there is no --app")
-        for name, status in (await _read_reported_faults(self._bus) | await self._fetch_unhealthy()).items():
-            fix = "correct the cause, and start it again; its log has more"
-            yield Problem(f"{name} is {status}", fix)
-        process = Process(name="cli", data_dir=self._settings.data_dir, registry=TypeRegistry(()), bus=self._bus)
-        for name in await functions.list_paused(process, self._topics or ()):
-            yield Problem(f"{name} is paused", f"sixfold resume {name}", is_warning=True)
-        for name, reports in (await functions.read_latest_reports(process)).items():
-            for blocker in (blocker for report in reports for blocker in report.blockers):
-                yield Problem(f"{name}: {blocker.description}", "see its log", is_warning=not blocker.is_near_deletion)
         for function in self._catalog.user_functions:
             for warning in await truncated_inputs.list_warnings(self._bus, function):
                 yield Problem(f"{function.name}: {warning}", truncated_inputs.ADVICE, is_warning=True)
-        for name, count in (await workflow_store.count_stuck(self._bus, process.clock)).items():
-            fix = (
-                f"`sixfold workflows list {name} --status stuck` shows the causes; correct the code, and start it again"
-            )
-            yield Problem(f"{name} has stuck runs: {count:,}", fix)
-        for topic in sorted(name for name in self._topics or () if name.endswith(".dlq")):
-            is_used = (await self._bus.offsets(bus.TopicPartition(topic, 0))).end
-            names = [name for name, function in self._catalog.functions.items() if function.dead_letter_topic == topic]
-            if is_used and await dead_letters.has_waiting_letters(self._bus, topic, names):
-                fix = "`sixfold dlq list` shows their errors; correct the cause, then use `sixfold dlq redrive`"
-                yield Problem(f"dead letters wait in {topic}", fix, is_warning=True)
+        process = self._create_process(self._bus)
+        monitor = FunctionMonitor(process, self._catalog)
+        await monitor.load()
+        waiting = self._list_waiting_functions()
+        for status in _merge_stalls((await monitor.get_statuses())[0], await self._fetch_statuses()):
+            if status.name not in waiting:
+                for problem in function_problems.find(status, clocks.now_ms(process.clock)):
+                    yield problem
+        attention_list = attention.AttentionList(process, self._catalog, monitor)
+        for check in (attention_list.check_workflows, attention_list.check_dead_letters):
+            async for problem in check():
+                yield problem
 
-    async def _fetch_unhealthy(self) -> dict[str, str]:
-        """Returns the gateway's status of each unhealthy function, by name. Only the gateway compares lags."""
+    async def _fetch_statuses(self) -> list[FunctionStatus]:
+        """Returns the gateway's status of each function; none if no gateway runs."""
         status = self._status
         if status is None or status.bus_url != self._settings.bus_url or not _has_gateway(status):
-            return {}
+            return []
         from sixfold.gateway_client import OperatorSignature, open_client
 
         data_dir = self._settings.data_dir
         signature = OperatorSignature(data_dir)
         async with open_client(data_dir, status.gateway_url, signature, timeout_s=CHECK_TIMEOUT_S) as client:
-            statuses = (await functions.fetch_status(client)).functions
-        waiting = self._list_waiting_functions()
-        return {
-            function.name: f"{function.status}: {function.reason}"
-            for function in statuses
-            if not function.is_healthy and function.name not in waiting
-        }
+            return (await functions.fetch_status(client)).functions
 
-    async def run_bus_check(self, reference: str) -> AsyncIterator[Problem]:
-        """Runs the check `reference` from `Capability.bus_checks`."""
+    def _create_process(self, event_bus: bus.Bus) -> Process:
+        registry = self._catalog.events_only.registry
+        process = Process(name="cli", data_dir=self._settings.data_dir, registry=registry, bus=event_bus)
+        self._stack.push_async_callback(process.resources.close)
+        return process
+
+    async def run_bus_checks(self, references: Sequence[str]) -> AsyncIterator[Problem]:
+        """Runs checks from `Capability.bus_checks` and `Capability.work_checks`."""
         if self._bus is None:
             raise _SkippedError("the bus does not run")
-        registry = self._catalog.events_only.registry
-        process = Process(name="cli", data_dir=self._settings.data_dir, registry=registry, bus=self._bus)
-        self._stack.push_async_callback(process.resources.close)
-        async for problem in capability.resolve(reference)(process):
-            yield problem
+        process = self._create_process(self._bus)
+        for reference in references:
+            async for problem in capability.resolve(reference)(process):
+                yield problem
 
     async def check_topics(self) -> AsyncIterator[Problem]:
         """Finds topics that differ from their declarations, have lost state, or have too few replicas.
@@ -473,26 +467,13 @@ def _has_gateway(status: control.SystemStatus) -> bool:
     )
 
 
-async def _read_reported_faults(event_bus: bus.Bus) -> dict[str, str]:
-    """Returns the reason for each function that is halted or stalled according to its last metrics report, by name.
-
-    A function halts when it cannot run until a person acts. Usually its process has ended too.
-    """
-    clock = clocks.SystemClock()
-    try:
-        reports = await functions.read_process_reports(event_bus)
-    except bus.UnknownTopicError:
-        return {}
-    recent = [report for report in reports if clocks.now_ms(clock) - report.reported_at_ms < REPORT_AGE_MS_MAX]
-    last = {function.function: function.halted for report in recent for function in report.functions}
-    running = [report for report in recent if clocks.now_ms(clock) - report.reported_at_ms < STALL_REPORT_AGE_MS_MAX]
-    stalled = {
-        function.function: f"stalled: {function.problem}"
-        for report in running
-        for function in report.functions
-        if function.problem and function.retrying
-    }
-    return stalled | {name: f"halted: {reason}" for name, reason in last.items() if reason}
+def _merge_stalls(own: Iterable[FunctionStatus], of_gateway: Iterable[FunctionStatus]) -> Iterable[FunctionStatus]:
+    """One look cannot find a stall, so the gateway's status counts where only that is unhealthy."""
+    statuses = {status.name: status for status in own}
+    for status in of_gateway:
+        if not status.is_healthy and (status.name not in statuses or statuses[status.name].is_healthy):
+            statuses[status.name] = status
+    return statuses.values()
 
 
 # The commands: their options and their output.
@@ -551,8 +532,8 @@ def _format_report(results: Sequence[CheckResult], *, all_stores: bool) -> str:
                 lines.append(f"        {output.escape_markup(_format_usage(usage))}")
         for problem in result.problems:
             label = "[yellow]warning:[/] " if problem.is_warning and result.status == "fault" else ""
-            lines.append(f"        {label}{output.escape_markup(problem.description)}")
-            lines.append(f"        [bold]To fix it:[/bold] {output.escape_markup(problem.fix)}")
+            description, *advice = format_problem(problem)
+            lines += [f"        {line}" for line in (label + description, *advice)]
     warnings = [problem.is_warning for result in results for problem in result.problems]
     return "\n".join([*lines, "", f"faults: {warnings.count(False)}, warnings: {warnings.count(True)}"])
 

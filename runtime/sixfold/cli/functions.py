@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 
 _COLOURS = {
     "ok": "green",
-    **dict.fromkeys(("skipping", "waiting", "paused"), "yellow"),
-    **dict.fromkeys(("stalled", "halted", "gone"), "red"),
+    **dict.fromkeys(("skipping", "waiting", "paused", "stopped"), "yellow"),
+    **dict.fromkeys(("failing", "blocked", "stalled", "halted", "gone"), "red"),
 }
 _FAILING_MAX = 3
 """Failing records of each function in a list of functions."""
@@ -187,7 +187,11 @@ def list_functions(
         else _fetch_status_from_gateway(system, base.get_settings(ctx).data_dir)
     )
     names = {row.name for row in rows}
-    others = [function for name, function in sorted(running.items()) if name not in names and function.status != "idle"]
+    others = [
+        function
+        for name, function in sorted(running.items())
+        if name not in names and function.status not in ("idle", "stopped")
+    ]
     own_rows = [row for row in rows if row.is_user_function]
     if not include_all and (own_rows or others):
         rows = own_rows
@@ -465,7 +469,7 @@ async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Fu
             statuses = [
                 function
                 for function in (await monitor.get_statuses())[0]
-                if function.processes or function.status != "idle"
+                if function.processes or function.status not in ("idle", "stopped")
             ]
             return FunctionsResponse(at_ms=clocks.now_ms(process.clock), functions=sort_by_lag(statuses))
 

@@ -22,11 +22,12 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import bus, capability, errors, extras, platform, user_code, zones
+from sixfold import bus, capability, extras, platform, user_code, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
+from sixfold.cli import problems as problem_commands
 from sixfold.cli.command import Markup, Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
@@ -56,7 +57,7 @@ async def status(
     ctx: typer.Context,
     name: Annotated[str | None, typer.Argument(help="A function. Shows what has become of its records.")] = None,
 ) -> Result:
-    """Show all processes of the running system, all running or unhealthy functions, and stuck runs.
+    """Show what needs attention, all processes of the running system, and its functions.
 
     Also shows the functions of `sixfold run`, and the processes of `sixfold run --detach`.
 
@@ -67,11 +68,10 @@ async def status(
 
         return await show_outcomes(ctx, name)
     result = await _read_status(ctx)
-    stuck_runs = await _count_stuck_runs(base.get_settings(ctx))
-    notes = [
-        f"{name} has stuck runs: {count:,}; see `sixfold workflows list {name} --status stuck`"
-        for name, count in (stuck_runs or {}).items()
-    ]
+    has_gateway = base.find_running_system(ctx) is not None and result.data["functions"] is not None
+    problems = await problem_commands.read(ctx, has_gateway=has_gateway)
+    stuck_runs = {problem.subject: problem.count for problem in problems or () if problem.status == "stuck"}
+    notes: list[View] = []
     if zones.is_multi_zone():
         notes.append(f"the processes are those of zone {zones.get_name()}; `sixfold doctor` checks all zones")
         data_dir = base.get_settings(ctx).data_dir
@@ -79,29 +79,16 @@ async def status(
         if not zones.get_home_url(data_dir) and not home_files.has_lease(data_dir, clocks.SystemClock()):
             notes.append("the gateway, the services and the backup are stopped until this home zone reaches the bus")
     assert isinstance(result.view, list)
-    return Result({**result.data, "stuck_runs": stuck_runs}, [*result.view, *notes])
-
-
-async def _count_stuck_runs(settings: base.Settings) -> dict[str, int] | None:
-    """Returns the number of stuck runs by workflow. Prints a warning and returns None if the bus fails."""
-    from sixfold.workflows import store
-
-    if settings.bus_url.startswith("embedded:") and not bus.log_has_owner(settings.data_dir):
-        return {}  # this command must not become the owner
-    try:
-        async with asyncio.timeout(_BUS_WAIT_S), bus.open_bus(settings.bus_url, data_dir=settings.data_dir) as log:
-            return await store.count_stuck(log, clocks.SystemClock())
-    except (errors.SixfoldError, TimeoutError) as error:
-        reason = str(error) or "reading takes long; use `sixfold workflows list --status stuck`"
-        output.errors.print(f"stuck runs are not shown: {reason}", markup=False, soft_wrap=True)
-        return None
+    data = {**result.data, "problems": problems, "stuck_runs": None if problems is None else stuck_runs}
+    # The list is last, because a terminal shows the end of a long output.
+    return Result(data, [*result.view, *notes, *([problem_commands.render(problems)] if problems else [])])
 
 
 async def _read_status(ctx: typer.Context) -> Result:
     from sixfold.cli import functions as function_commands
 
     data_dir = base.get_settings(ctx).data_dir
-    statuses = await _list_supervisors(data_dir)
+    statuses = await control.list_supervisors(data_dir)
     if not statuses:
         return await _read_foreground_status(ctx)
 
@@ -131,13 +118,17 @@ async def _read_foreground_status(ctx: typer.Context) -> Result:
 
     settings = base.get_settings(ctx)
     running = {}
+    is_bus_up = False
     if not settings.bus_url.startswith("embedded:") or bus.log_has_owner(settings.data_dir):
         try:
             async with asyncio.timeout(_BUS_WAIT_S):
                 running = await functions.read_status_from_bus(ctx)
+            is_bus_up = True
         except TimeoutError:
             output.errors.print(f"running functions are not shown: the bus did not respond within {_BUS_WAIT_S:g} s")
     if not running:
+        if is_bus_up and (problems := await problem_commands.read(ctx, has_gateway=False)):
+            output.errors.print(problem_commands.render(problems), highlight=False, soft_wrap=True)
         raise control.no_system_error(settings.data_dir)
     running_functions = [running[name] for name in sorted(running)]
     no_supervisor = SystemStatus(pid=0, bus_url=settings.bus_url, gateway_url="", data_dir=str(settings.data_dir))
@@ -146,12 +137,6 @@ async def _read_foreground_status(ctx: typer.Context) -> Result:
         {**msgspec.structs.asdict(no_supervisor), "functions": running_functions},
         [functions.render_running(running_functions), hint],
     )
-
-
-async def _list_supervisors(data_dir: Path) -> dict[str, SystemStatus]:
-    """Returns the status of each supervisor that runs on `data_dir`, by its name. That of `sixfold up` is the first."""
-    statuses = {name: await control.find_status(data_dir, name) for name in (control.SYSTEM, control.DETACHED)}
-    return {name: status for name, status in statuses.items() if status is not None}
 
 
 async def fetch_function_statuses(ctx: typer.Context) -> list[FunctionStatus] | None:
@@ -212,7 +197,7 @@ async def _find_supervisor(data_dir: Path, names: list[str]) -> str:
     """Returns the first supervisor that has processes for all `names`. If none has, returns the first that runs."""
     if await control.find_status(data_dir, control.DETACHED) is None:
         return control.SYSTEM
-    statuses = await _list_supervisors(data_dir)
+    statuses = await control.list_supervisors(data_dir)
     for name, status in statuses.items():
         with contextlib.suppress(UsageError):
             control.select_names(names, [process.name for process in status.processes])

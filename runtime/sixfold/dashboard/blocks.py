@@ -27,7 +27,7 @@ _TONES: dict[str, Tone] = {
     **dict.fromkeys(("skipping", "waiting", "paused", "ready", "stopped", "joining"), "warning"),
     **dict.fromkeys(("older epoch", "missing", "unknown", "warning"), "warning"),
     **dict.fromkeys(("failed", "failure", "error", "critical", "stalled", "halted", "gone"), "bad"),
-    **dict.fromkeys(("down", "damaged", "full", "pendingdeletion"), "bad"),
+    **dict.fromkeys(("failing", "blocked", "down", "damaged", "full", "pendingdeletion"), "bad"),
 }
 
 
@@ -79,6 +79,12 @@ class Code(_Tagged):
     """If it is set, the text is always collapsed, and this is shown instead."""
 
 
+class Sentence(_Tagged):
+    """Running text with commands in it."""
+
+    parts: Sequence[str | Code]
+
+
 class Action(_Tagged):
     """A button on a dashboard page. Create it only with a method of `View`, such as `View.action`."""
 
@@ -95,7 +101,7 @@ class Action(_Tagged):
     """Whether its dialog also has a field for the key of a record."""
 
 
-type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Action | list[Cell] | None
+type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Sentence | Action | list[Cell] | None
 
 
 def link(text: str, panel: str, /, **query: str) -> Link:

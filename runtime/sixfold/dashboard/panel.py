@@ -69,7 +69,10 @@ class Panel:
     resource: str = "*"
     """The resource of `permission`."""
     notices: Callable[[View], Awaitable[Sequence[Sequence[Cell]]]] | None = None
-    """Returns overview rows for things that need attention. Each has a status, a subject, a detail and actions."""
+    """Returns the overview's rows for work in progress. Each has a status, a subject, a detail and actions."""
+    problem_actions: Callable[[View, capability.Problem], Awaitable[list[Action] | None]] | None = None
+    """Returns the buttons for a problem that names this panel; None if the caller may not see the problem. Without it,
+    only the operator sees these problems."""
     describe_function: Callable[[View, str], Awaitable[Cell]] | None = None
     """Returns a line for the page of the function with this name; None if the panel knows nothing about it."""
 

@@ -15,15 +15,13 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-import structlog
-
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.catalog import load_functions
 from sixfold.concurrency.single_flight import SingleFlightLock
-from sixfold.dashboard import blocks, lag, publishing, records, search, state, workflows
+from sixfold.dashboard import attention, blocks, lag, publishing, records, search, state, workflows
 from sixfold.dashboard.blocks import (
     Block,
     Cell,
@@ -32,7 +30,6 @@ from sixfold.dashboard.blocks import (
     Link,
     Note,
     Page,
-    Status,
     Table,
     Tile,
     Tiles,
@@ -43,14 +40,13 @@ from sixfold.dashboard.letter_actions import LetterActions, format_error
 from sixfold.dashboard.panel import Panel, View, load_panels
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.attention import describe_error
 from sixfold.gateway.dashboard_routes import DashboardContext
-from sixfold.gateway.function_status import FunctionStatus
+from sixfold.gateway.function_status import FunctionStatus, find_last_reports
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold.search.trace import FunctionInfo
 from sixfold.state import queries
-from sixfold.supervisor import control
 from sixfold.telemetry import failing_records, logs
 from sixfold.worker import dead_letters
 from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ListedDeadLetter
@@ -158,9 +154,7 @@ class Inventory:
             for owner in catalog.capabilities
             for owned_function in key_by.expand(load_functions(owner))
         }
-        reports = {
-            function_report.function: function_report for report in processes for function_report in report.functions
-        }
+        reports = {name: report for name, (_, report) in find_last_reports(processes).items()}
         entries = {}
         for status in statuses:
             owner = owners.get(status.name, YOURS)
@@ -171,16 +165,8 @@ class Inventory:
                 entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, tables)
             elif report := reports.get(status.name):
                 entries[status.name] = _to_function_entry(report, status)
-        return SystemSnapshot(entries, topics, await records.read_sizes(self._process, topics))
-
-    async def count_dead_letters(self, snapshot: SystemSnapshot) -> dict[str, int]:
-        """Returns the number of dead letters of each function that has some."""
-        counts = {}
-        for name, entry in snapshot.entries.items():
-            size = snapshot.sizes.get(entry.function.dead_letter_topic, 0)
-            if size and (count := await self.dead_letters.count(entry.function, size)):
-                counts[name] = count
-        return counts
+        partition_counts = {name: spec.partitions for name, spec in topics.items()}
+        return SystemSnapshot(entries, topics, await reader.read_sizes(self._process.require_bus(), partition_counts))
 
     async def close(self) -> None:
         """Cancels the background task that reads a new snapshot, if one is running."""
@@ -190,10 +176,11 @@ class Inventory:
 
 
 def _to_function_entry(report: FunctionReport, status: FunctionStatus) -> FunctionEntry:
-    topics = tuple(topic for topic in report.topics if topic != f"{report.function}.retry")
-    function = dead_letters.create_placeholder(report.function, topics, report.dead_letter_topic or None)
+    function = dead_letters.create_reported_placeholder(report)
     owner = "lambda" if report.function == _INVOKER else YOURS
-    return FunctionEntry(function, owner, status, topics, tuple(report.emits), queries.describe_reported(report))
+    return FunctionEntry(
+        function, owner, status, function.topics, tuple(report.emits), queries.describe_reported(report)
+    )
 
 
 async def read_inventory(view: View) -> tuple[Inventory, SystemSnapshot]:
@@ -202,18 +189,22 @@ async def read_inventory(view: View) -> tuple[Inventory, SystemSnapshot]:
     return inventory, await inventory.read(view.context)
 
 
+async def count_dead_letters(view: View) -> dict[str, int]:
+    """Returns the number of waiting dead letters of each function that has some."""
+    return {name: letters.number for name, letters in (await view.context.attention.dead_letters.read()).items()}
+
+
 # The panels.
 
 OVERVIEW = "overview"
 GRAPH_FUNCTIONS_MAX = 16
 GRAPH_TOPICS_MAX = 24
 """Maximum number of inputs of one function in a graph, and of outputs."""
-NOTICES_MAX = 20
-"""Maximum number of notices from each panel."""
+LETTER_TABLES_MAX = 20
+"""Maximum number of functions whose dead letters one page lists."""
 ROWS_MAX = 200
 """Maximum number of log lines that are shown."""
 _LOG_LINES_READ = 2_000
-_NOTICES_S = 15.0
 _LOG_COLUMNS = ("timestamp", "process", "level", "event", "reason", "error", "pid", "action")
 _TABS = {
     "": "Events",
@@ -236,29 +227,8 @@ def _link_to_topic(name: str) -> Link:
 
 
 def build_overview(others: Sequence[Panel]) -> Panel:
-    """Returns the panel for the dashboard's first page. It lists what needs attention in the panels `others`."""
+    """Returns the panel for the dashboard's first page. It begins with what needs attention."""
     return Panel(name=OVERVIEW, title="Overview", group="", show=functools.partial(_show_overview, others))
-
-
-async def _collect_notices(view: View, panel: Panel) -> Sequence[Sequence[Cell]]:
-    """Returns the rows that `panel` adds to the overview's table "Needs attention".
-
-    An error is returned as such a row, so that it does not hide the rows of other panels.
-    """
-    try:
-        async with asyncio.timeout(_NOTICES_S):
-            rows = await panel.notices(view) if panel.notices and await view.is_offered(panel) else []
-            return view.limit(rows, NOTICES_MAX, f"of {len(rows):,} notices from the panel {panel.title}")
-    except Exception as error:
-        return [(Status("unknown", "warning"), link(panel.title, panel.name), _describe_error(error), "")]
-
-
-def _describe_error(error: Exception) -> str:
-    """Returns why a part of the overview is missing. Logs unexpected errors."""
-    if isinstance(error, AwsError | errors.SixfoldError | TimeoutError):
-        return str(error) or "no response"
-    structlog.get_logger().error("a part of the overview failed", action="dashboard.failed", exc_info=error)
-    return "internal error of the gateway; see its log"
 
 
 async def _show_overview(others: Sequence[Panel], view: View) -> Page:
@@ -270,22 +240,20 @@ async def _show_overview(others: Sequence[Panel], view: View) -> Page:
 
     async def system() -> list[Block]:
         try:
-            async with asyncio.timeout(_NOTICES_S):
+            async with asyncio.timeout(attention.TIMEOUT_S):
                 return await _render_system(view) if view.is_operator else []
         except Exception as error:
             return [
                 Note(
-                    [f"The functions cannot be read: {_describe_error(error)}. See", link("Processes", "processes")],
+                    [f"The functions cannot be read: {describe_error(error)}. See", link("Processes", "processes")],
                     "bad",
                 )
             ]
 
-    page_blocks, notice_lists = await asyncio.gather(
-        system(), asyncio.gather(*(_collect_notices(view, panel) for panel in others))
+    problems, notices, page_blocks = await asyncio.gather(
+        attention.build_problems_table(view, others), attention.build_progress_table(view, others), system()
     )
-    rows = [row for panel_rows in notice_lists for row in panel_rows]
-    notices = Table("Needs attention", ("Status", "Subject", "Detail", "Actions"), rows, "Nothing waits for you.")
-    return Page("Overview", [*page_blocks[:1], notices, *page_blocks[1:]])
+    return Page("Overview", [problems, *([notices] if notices.rows else []), *page_blocks])
 
 
 def count_running(statuses: Iterable[FunctionStatus]) -> int:
@@ -294,11 +262,11 @@ def count_running(statuses: Iterable[FunctionStatus]) -> int:
 
 
 async def _render_system(view: View) -> list[Block]:
-    inventory, snapshot = await read_inventory(view)
+    _, snapshot = await read_inventory(view)
     statuses = [entry.status for entry in snapshot.entries.values()]
-    letter_counts = await inventory.count_dead_letters(snapshot)
+    letter_counts = await count_dead_letters(view)
     running = count_running(statuses)
-    unhealthy_count = sum(not status.is_healthy for status in statuses)
+    unhealthy_count = sum(blocks.status(status.status).tone == "bad" for status in statuses)
     tiles = [
         Tile("Functions running", link(f"{running} of {len(statuses)}", "functions"), "bad" if unhealthy_count else ""),
         Tile("Events per second", round(sum(status.records_per_s for status in statuses), 1)),
@@ -365,7 +333,7 @@ def _build_graph(
         tone: blocks.Tone
         if letters:
             tone = "bad"
-        elif status.retrying and status.is_healthy:
+        elif status.retrying and status.status == "ok":
             tone = "warning"
         else:
             tone = blocks.status(status.status).tone
@@ -379,8 +347,8 @@ def _build_graph(
 
 
 async def _show_functions(view: View) -> Page:
-    inventory, snapshot = await read_inventory(view)
-    letter_counts = await inventory.count_dead_letters(snapshot)
+    _, snapshot = await read_inventory(view)
+    letter_counts = await count_dead_letters(view)
     if name := view.query.get("name"):
         if name not in snapshot.entries:
             raise errors.unknown_name_error("function", name[:200], snapshot.entries, "the panel Functions lists all")
@@ -496,16 +464,6 @@ async def _collect_descriptions(view: View, function: str) -> list[Note]:
     return [Note(line) for describe in describers if (line := await describe(view, function))]
 
 
-async def _list_function_notices(view: View) -> list[Sequence[Cell]]:
-    statuses = [entry.status for entry in (await read_inventory(view))[1].entries.values()]
-    return [
-        (blocks.status(status.status), _link_to_function(status.name), text, "")
-        for status in statuses
-        for text in (status.reason, *(blocker.description for blocker in status.blockers[:1]))
-        if text and status.needs_attention
-    ]
-
-
 # Logs.
 
 
@@ -547,18 +505,20 @@ def _log_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
 
 
 async def _show_dead_letters(view: View) -> Page:
-    inventory, snapshot = await read_inventory(view)
+    waiting = await view.context.attention.dead_letters.read()
+    functions = {name: letters.function for name, letters in waiting.items()}
     name = view.query.get("function", "")
-    number = view.query.get("number")
-    if name in snapshot.entries and number:
-        return await _show_dead_letter(view, snapshot.entries[name].function, number)
-    names = list(await inventory.count_dead_letters(snapshot))
+    if number := view.query.get("number"):
+        entry = (await read_inventory(view))[1].entries.get(name)
+        if function := entry.function if entry else functions.get(name):
+            return await _show_dead_letter(view, function, number)
+    names = sorted(functions, key=lambda other: other != name)
     page_blocks: list[Block] = []
-    for name in names[:NOTICES_MAX]:
-        page_blocks += await _render_letters(view, snapshot.entries[name].function)
-    if more := names[NOTICES_MAX:]:
+    for name in names[:LETTER_TABLES_MAX]:
+        page_blocks += await _render_letters(view, functions[name])
+    if more := names[LETTER_TABLES_MAX:]:
         page_blocks.append(
-            Note(["These have dead letters too:", *(_link_to_function(name, "dead-letters") for name in more)], "bad")
+            Note(["These have dead letters too:", *(link(name, "dead-letters", function=name) for name in more)], "bad")
         )
     return Page(
         "Dead letters", page_blocks or [Note("No dead letters. An event becomes one after its last attempt.", "good")]
@@ -572,7 +532,7 @@ def _link_to_letter(function: AnyFunction, number: int) -> Link:
 async def _render_letters(view: View, function: AnyFunction) -> list[Block]:
     """Returns the counts of all dead letters by error, if there are several letters, and a list of the oldest."""
     store = (await view.process.resources.get(Inventory)).dead_letters
-    groups = await store.group_by_error(function)
+    groups = await view.context.attention.dead_letters.group_by_error(function)
     pending = await store.list_pending(function)
     letters = await _build_letters_table(view, function, pending, LetterActions(view, store, function))
     if len(pending) == records.LETTERS_MAX < groups.count:
@@ -644,19 +604,6 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
     return Page(title, page_blocks, trail=trail, actions=LetterActions(view, store, function).build_for_letter(listed))
 
 
-async def _list_letter_notices(view: View) -> list[Sequence[Cell]]:
-    inventory, snapshot = await read_inventory(view)
-    return [
-        (
-            Status("dead letters", "bad"),
-            _link_to_function(name, "dead-letters"),
-            f"{count:,} could not be handled",
-            "",
-        )
-        for name, count in (await inventory.count_dead_letters(snapshot)).items()
-    ]
-
-
 # Topics.
 
 
@@ -701,7 +648,7 @@ async def _show_topics(view: View) -> Page:
     page_blocks.append(await records.build_events_table(view.process, partitions))
     if related:
         drawn = view.limit(related, GRAPH_FUNCTIONS_MAX, f"of its {len(related):,} functions")
-        letter_counts = await inventory.count_dead_letters(snapshot)
+        letter_counts = await count_dead_letters(view)
         page_blocks.append(_build_graph(view, "Its functions", drawn, snapshot, letter_counts))
     return Page(name, page_blocks, trail=[link("Topics", "topics")], actions=await publishing.build_actions(view, name))
 
@@ -726,15 +673,6 @@ async def _show_trace(view: View) -> Page:
 # Processes.
 
 
-async def _fetch_processes(view: View) -> Sequence[control.ProcessStatus]:
-    if (list_own_processes := view.context.gateway.list_own_processes) is not None:
-        return list_own_processes()
-    try:
-        return (await control.send_request(view.process.data_dir, "status", timeout_s=_NOTICES_S)).processes
-    except control.NoSystemError:
-        return ()
-
-
 def _process_link(name: str) -> Link:
     return link(name, "processes", name=name)
 
@@ -753,27 +691,17 @@ async def _show_processes(view: View) -> Page:
             process.restarts,
             process.reason,
         )
-        for process in await _fetch_processes(view)
+        for process in await view.context.attention.list_processes()
     ]
     columns = ("Process", "Status", "Pid", "Started", "Restarts", "Last end")
     return Page("Processes", [Table("", columns, rows, "This gateway runs without `sixfold up`.")])
 
 
-async def _process_notices(view: View) -> list[Sequence[Cell]]:
-    not_running = (process for process in await _fetch_processes(view) if process.state != "running")
-    return [
-        (blocks.status(process.state), _process_link(process.name), process.reason or "does not run", "")
-        for process in not_running
-    ]
-
-
 PANELS = (
-    Panel(name="functions", title="Functions", group="Events", show=_show_functions, notices=_list_function_notices),
+    Panel(name="functions", title="Functions", group="Events", show=_show_functions),
     workflows.PANEL,
     Panel(name="topics", title="Topics", group="Events", show=_show_topics),
     Panel(name="trace", title="Trace", group="Events", show=_show_trace),
-    Panel(
-        name="dead-letters", title="Dead letters", group="Events", show=_show_dead_letters, notices=_list_letter_notices
-    ),
-    Panel(name="processes", title="Processes", group="Events", show=_show_processes, notices=_process_notices),
+    Panel(name="dead-letters", title="Dead letters", group="Events", show=_show_dead_letters),
+    Panel(name="processes", title="Processes", group="Events", show=_show_processes),
 )

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from sixfold.bus import reader
-from sixfold.bus.base import BusRejectedError, Header, Offsets, Record, TopicPartition, TopicSpec, UnknownTopicError
+from sixfold.bus.base import Header, Record, TopicPartition, TopicSpec
 from sixfold.cli import output, schema
 from sixfold.dashboard.blocks import Chart, Code, Link, Table, Time, link, shorten
 from sixfold.dashboard.panel import View
@@ -20,7 +20,6 @@ from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.worker import dead_letters
-from sixfold.worker.error_groups import ErrorGroups
 
 RECORDS_MAX = 50
 PARTITIONS_MAX = 64
@@ -30,10 +29,7 @@ LETTERS_MAX = 200
 """Maximum number of one function's dead letters that are listed and handled at once."""
 CHART_POINTS = 30
 CHART_STEP_S = 30
-_COUNT_AGE_S = 30.0
 _OFFSETS_MAX = 20_000
-_PROBE_GROUP = "sixfold-dashboard"
-"""A consumer group that never commits. Its lag is the size of each partition, which one request returns."""
 
 
 def list_partitions(view: View, specs: Mapping[str, TopicSpec], names: Sequence[str]) -> Sequence[TopicPartition]:
@@ -42,25 +38,6 @@ def list_partitions(view: View, specs: Mapping[str, TopicSpec], names: Sequence[
         TopicPartition(name, index) for name in names if name in specs for index in range(specs[name].partitions)
     ]
     return view.limit(partitions, PARTITIONS_MAX, f"of {len(partitions):,} partitions, with their events and rate,")
-
-
-async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[str, int]:
-    """Returns the number of offsets in each topic. Transactions and compaction leave offsets without a record."""
-    bus = process.require_bus()
-    topic_sizes = dict.fromkeys(topics, 0)
-    try:
-        partition_sizes = await bus.lag(_PROBE_GROUP, list(topics))
-    except BusRejectedError, UnknownTopicError:  # Kafka's ACLs do not know this group, or a topic was just deleted
-        partitions = [TopicPartition(name, index) for name, spec in topics.items() for index in range(spec.partitions)]
-        offsets = await asyncio.gather(*map(bus.offsets, partitions), return_exceptions=True)
-        partition_sizes = {
-            tp: offset_range.end - offset_range.start
-            for tp, offset_range in zip(partitions, offsets, strict=True)
-            if isinstance(offset_range, Offsets)
-        }
-    for partition, records in partition_sizes.items():
-        topic_sizes[partition.topic] += records
-    return topic_sizes
 
 
 async def read_newest(process: Process, partitions: Sequence[TopicPartition], count: int = RECORDS_MAX) -> list[Record]:
@@ -189,22 +166,17 @@ class RateHistory:
 
 
 class DeadLetterStore:
-    """Gives the dashboard access to the dead letters of functions, and caches how many are unhandled."""
+    """Gives the dashboard access to the dead letters of functions."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
         self._lock = FileLock(process.data_dir / control.DIRECTORY / "dashboard.lock")
-        self._counts: dict[str, tuple[int, float, int]] = {}
-        """By function: its topic's size at the last count, the time of that count, and the number of dead letters."""
-        self._summaries: dict[tuple[str, str], dead_letters.Summary] = {}
-        """By function and dead-letter topic."""
 
     @contextlib.asynccontextmanager
     async def open(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
         """Opens the dead letters of `function` under a lock, so that two clicks cannot redrive a dead letter twice."""
         bus = self._process.require_bus()
         clock = self._process.clock
-        self._counts.pop(function.name, None)
         async with self._lock.hold(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
 
@@ -217,23 +189,3 @@ class DeadLetterStore:
                 if len(pending_letters) == LETTERS_MAX:
                     break
         return pending_letters
-
-    async def group_by_error(self, function: AnyFunction) -> ErrorGroups:
-        """Returns the groups of all dead letters that were not handled."""
-        summary = self._summaries.setdefault((function.name, function.dead_letter_topic), dead_letters.Summary())
-        async with self.open(function) as letters:
-            await letters.update_summary(summary)
-        return summary.groups
-
-    async def count(self, function: AnyFunction, size: int) -> int:
-        """Returns the number of unhandled dead letters of `function`. The result is cached.
-
-        `size` is the number of records in the function's dead-letter topic.
-        """
-        name = function.name
-        now_s = self._process.clock.monotonic()
-        cached = self._counts.get(name)
-        if size and (cached is None or cached[0] != size or now_s - cached[1] > _COUNT_AGE_S):
-            groups = await self.group_by_error(function)
-            cached = self._counts[name] = (size, now_s, groups.count)
-        return cached[2] if size and cached else 0

@@ -275,7 +275,10 @@ class Dashboard:
         view, _ = await self._build(request, name)
         if click.action not in view.offered:
             raise Problem(409, "nothing was done, because the page no longer offers this; look at its new state")
-        outcome = await view.offered[click.action](click)
+        try:
+            outcome = await view.offered[click.action](click)
+        finally:
+            self._context.attention.expire()
         if not isinstance(outcome, Note):
             outcome = Note(outcome if isinstance(outcome, str) else "", "good")
         return _build_json_response({"message": outcome.text, "tone": outcome.tone})

@@ -351,13 +351,4 @@ def _format_value(data: bytes) -> Cell:
     return None if value is None else records.format_code(value)
 
 
-async def _list_notices(view: View) -> list[Sequence[Cell]]:
-    counts = await store.count_stuck(view.process.require_bus(), view.process.clock)
-    return [
-        (_to_status("stuck"), link(name, NAME, name=name, status="stuck"), f"{count:,} of its runs cannot continue", "")
-        for name, count in counts.items()
-        if _is_in_scope(view, name)
-    ]
-
-
-PANEL = Panel(name=NAME, title="Workflows", group="Events", show=_show, notices=_list_notices)
+PANEL = Panel(name=NAME, title="Workflows", group="Events", show=_show)

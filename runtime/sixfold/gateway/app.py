@@ -81,7 +81,9 @@ def assemble(
     names = HostNames(os.environ, gateway.url)
     signatures = SignatureAuthenticator(verifier, gateway.process.clock, gateway.signers, gateway.on_signed)
     routes += dashboard_routes.routes(
-        dashboard_routes.DashboardContext(gateway, catalog, monitoring.monitor, signatures.look_up_secret)
+        dashboard_routes.DashboardContext(
+            gateway, catalog, monitoring.monitor, monitoring.attention, signatures.look_up_secret
+        )
     )
     mounted = mount([_protect_changes(route, gateway.process) if route.writes_files else route for route in routes])
     public = [starlette for route, starlette in zip(routes, mounted, strict=True) if route.public]

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from sixfold import capability
 from sixfold.catalog import Catalog
+from sixfold.gateway.attention import AttentionList
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.permissions import Filtered
 from sixfold.gateway.routes import Gateway, Route, Signer
@@ -23,6 +24,7 @@ class DashboardContext(NamedTuple):
     gateway: Gateway
     catalog: Catalog
     monitor: FunctionMonitor
+    attention: AttentionList
     signer: Signer
 
 

@@ -21,13 +21,14 @@ from sixfold.bus.base import Bus, TopicPartition
 from sixfold.catalog import Catalog
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.gateway.function_status import (
     Backlog,
     FunctionStatus,
     ProcessReports,
     StallDetector,
     compute_statuses,
-    find_halted,
+    find_last_reports,
 )
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
@@ -86,6 +87,15 @@ class FunctionMonitor:
             asyncio.create_task(self._poll(), name="look at functions"),
         ]
 
+    async def load(self) -> None:
+        """Reads the stored reports once. It replaces `start` for a single look. Raises BusError."""
+        event_bus = self._process.require_bus()
+        topic = ProcessMetricsReported.__event__.topic
+        if await event_bus.count_partitions([topic]):
+            async for records in reader.read_topic(event_bus, topic):
+                for record in records:
+                    self._add_report(record, is_history=True)
+
     async def stop(self) -> None:
         """Stops reading reports and checking the bus."""
         await cancel_and_wait(*self._tasks)
@@ -95,14 +105,15 @@ class FunctionMonitor:
         async with self._refresh_lock:
             clock = self._process.clock
             if self._cached is None or clock.monotonic() - self._cached[0] > self._cache_ttl_s:
-                lags, backlogs = await self._read_backlogs()
+                topics = await _list_topics(self._process.require_bus())
+                lags, backlogs = await self._read_backlogs(topics)
                 statuses = compute_statuses(
                     self._catalog.functions,
                     self.reports,
                     backlogs,
                     self._stall_detector,
                     clock.monotonic(),
-                    await self._read_paused(),
+                    await self._read_paused(topics),
                 )
                 self._cached = (clock.monotonic(), statuses, lags)
             return self._cached[1], self._cached[2]
@@ -111,10 +122,12 @@ class FunctionMonitor:
         """Returns the status of all functions as last computed, without asking the bus; empty at first."""
         return self._cached[1] if self._cached else []
 
-    async def _read_paused(self) -> set[str]:
+    async def _read_paused(self, topics: set[str]) -> set[str]:
         """Returns the names of the paused functions. Uses the last known state where the bus does not respond."""
         pauses = await self._process.resources.get(PauseReader)
-        reported = (function.function for report in self.reports.newest.values() for function in report.functions)
+        names = {*self._catalog.functions, *find_last_reports(self.reports.newest.values())}
+        if not self.is_scoped:  # a function can be paused before its first start
+            names |= {topic.removesuffix(PAUSE_SUFFIX) for topic in topics if topic.endswith(PAUSE_SUFFIX)}
 
         async def read(name: str) -> None:
             with contextlib.suppress(errors.SixfoldError):
@@ -125,14 +138,14 @@ class FunctionMonitor:
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BUS_WAIT_S):
-                await asyncio.gather(*map(read, sorted({*self._catalog.functions, *reported})))
+                await asyncio.gather(*map(read, sorted(names | self._paused)))
         return self._paused
 
-    async def _read_backlogs(self) -> tuple[Lags, dict[str, Backlog]]:
+    async def _read_backlogs(self, topics: set[str]) -> tuple[Lags, dict[str, Backlog]]:
         event_bus = self._process.require_bus()
         lags: Lags = {}
         committed: dict[str, dict[TopicPartition, int]] = {}
-        functions = await self._list_sources(event_bus)
+        functions = self._list_sources(topics)
         starts = {name: start for name, _, start in functions}
 
         async def read(name: str, sources: tuple[str, ...]) -> None:
@@ -173,21 +186,21 @@ class FunctionMonitor:
             )
         return lags, backlogs
 
-    async def _list_sources(self, event_bus: Bus) -> list[tuple[str, tuple[str, ...], str]]:
-        """Returns (name, consumed topics, start position) for each function that is installed, running or halted."""
-        topics: set[str] | None = None
-        sources_by_function: dict[str, tuple[tuple[str, ...], str]] = {}
-        halted = [report for report, _ in find_halted(self.reports.newest.values()).values()]
-        for report in (*halted, *self.reports.get_alive(self._process.clock.monotonic())):
-            for function_report in report.functions:
-                if function_report.topics:
-                    sources_by_function[function_report.function] = tuple(function_report.topics), function_report.start
+    def _list_sources(self, topics: set[str]) -> list[tuple[str, tuple[str, ...], str]]:
+        """Returns (name, consumed topics, start position) for each function that is installed, runs or has run."""
+        now_s = self._process.clock.monotonic()
+        sources_by_function = {
+            function_report.function: (tuple(function_report.topics), function_report.start)
+            for report in self.reports.get_alive(now_s)
+            for function_report in report.functions
+            if function_report.topics
+        }
         for function in self._catalog.functions.values():
-            if function.name in sources_by_function:
-                continue
-            if topics is None:
-                topics = await _list_topics(event_bus)
-            sources_by_function[function.name] = function.resolve_sources(topics), function.start.at
+            if function.name not in sources_by_function:
+                sources_by_function[function.name] = function.resolve_sources(topics), function.start.at
+        for name, (_, last) in self.reports.get_last(now_s).items():
+            if sources := tuple(filter(topics.__contains__, last.topics)):  # they may have been deleted since
+                sources_by_function.setdefault(name, (sources, last.start))
         return [(name, sources, start) for name, (sources, start) in sources_by_function.items()]
 
     async def _poll(self) -> None:

@@ -11,6 +11,9 @@ and each backfill has such a phase. A function that an operator has `paused` is 
 A function that has left records out and handled none is `skipping`. It is healthy, but its filter or its types are
 probably wrong. A released function without a worker is `sleeping`. The host reports it, so it is `gone` if the host is, and `stalled` if
 an event does not wake it.
+
+A function is `failing` while a record fails again and again, and `blocked` while a partition has more waiting keys than
+it can park. It is `stopped` after its processes were shut down. All three count as healthy: a restart would not help.
 """
 
 from __future__ import annotations
@@ -31,6 +34,13 @@ stuck after the same time (`WorkerSettings.stuck_s`), so they usually restart fi
 LOST_AFTER_S = 3 * metrics.HEARTBEAT_S
 FORGOTTEN_S = 24 * 3600.0
 """A process without reports for this long is ignored."""
+STOPPED_S = 7 * 24 * 3600.0
+"""How long a function stays `stopped`. Then it counts as removed, unless the catalog has it."""
+FAILING_MS = 10_000
+"""A record that succeeds within this time after its first failure needs no attention."""
+
+LastReports = dict[str, tuple[ProcessMetricsReported, FunctionReport]]
+"""By the name of a function: the latest report that has it, and its entry there."""
 
 
 class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,12 +48,14 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     status: str
-    """`ok`, `sleeping`, `skipping`, `waiting`, `paused`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and
-    no records are waiting."""
+    """`ok`, `sleeping`, `skipping`, `waiting`, `paused`, `failing`, `blocked`, `stopped`, `stalled`, `halted`, `gone`, or
+    `idle` if no process runs it and no records are waiting."""
     reason: str = ""
     """Why it is unhealthy, or what it waits for."""
     processes: tuple[str, ...] = ()
     """Processes that currently run it."""
+    ended_at_ms: int | None = None
+    """The time of its last report, if no process runs it."""
     lag: int | None = None
     """Number of unhandled records; None if the bus does not report it."""
     age_s: float | None = None
@@ -76,12 +88,12 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_healthy(self) -> bool:
         """Whether the function is healthy."""
-        return self.status in ("ok", "idle", "sleeping", "skipping", "waiting", "paused")
+        return self.status not in ("stalled", "halted", "gone", "unknown")
 
     @property
     def needs_attention(self) -> bool:
-        """Whether the function is unhealthy, paused, leaves out everything, waits for another one, or has a blocker."""
-        return not self.is_healthy or self.status in ("skipping", "waiting", "paused") or bool(self.blockers)
+        """Whether the function does not simply work, or has a blocker."""
+        return self.status not in ("ok", "idle", "sleeping") or bool(self.blockers)
 
 
 class FunctionsResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,6 +155,12 @@ class ProcessReports:
             if not report.stopped and LOST_AFTER_S < self.get_report_age_s(report, now_s) <= FORGOTTEN_S
         ]
 
+    def get_last(self, now_s: float) -> LastReports:
+        """Returns the last report of each function that has reported within `STOPPED_S`."""
+        return find_last_reports(
+            report for report in self.newest.values() if self.get_report_age_s(report, now_s) <= STOPPED_S
+        )
+
     def compute_recent(
         self, report: ProcessMetricsReported, current: FunctionReport, now_s: float
     ) -> tuple[float, list[int]]:
@@ -166,16 +184,20 @@ class ProcessReports:
         return now_s - self._received_at_s[report.process]
 
 
-def find_halted(reports: Iterable[ProcessMetricsReported]) -> dict[str, tuple[ProcessMetricsReported, FunctionReport]]:
+def find_last_reports(reports: Iterable[ProcessMetricsReported]) -> LastReports:
+    """Returns the latest report of each function, also if its process has ended."""
+    by_time = sorted(reports, key=lambda report: report.reported_at_ms)
+    return {function.function: (report, function) for report in by_time for function in report.functions}
+
+
+def find_halted(reports: Iterable[ProcessMetricsReported]) -> LastReports:
     """Returns, by name, the functions whose latest report says that they have halted. Their process usually has ended.
 
     It leaves out the workers of released functions. The host reports these, and knows whether they are still wanted.
     """
-    by_time = sorted(reports, key=lambda report: report.reported_at_ms)
-    latest = {function.function: (report, function) for report in by_time for function in report.functions}
     return {
         name: (report, function)
-        for name, (report, function) in latest.items()
+        for name, (report, function) in find_last_reports(reports).items()
         if function.halted and not report.released_version
     }
 
@@ -216,10 +238,18 @@ def compute_statuses(
         for name, (report, function_report) in find_halted(reports.newest.values()).items()
         if name in names or reports.get_report_age_s(report, now_s) <= FORGOTTEN_S
     }
+    last_reports = reports.get_last(now_s)
+    stopped = {
+        name
+        for name, (report, function_report) in last_reports.items()
+        if report.stopped and not report.released_version and not function_report.halted
+    }
     statuses = []
     for name in sorted(
         {
             *names,
+            *paused,
+            *stopped,
             *running,
             *halt_reasons,
             *(function_report.function for report in lost_reports for function_report in report.functions),
@@ -232,13 +262,17 @@ def compute_statuses(
             if any(function_report.function == name for function_report in report.functions)
         ]
         backlog = backlogs.get(name)
-        if backlog is not None and name in paused:
-            backlog = msgspec.structs.replace(backlog, waiting=False)  # the pause is no time without progress
+        is_wanted = name in names or bool(instances)  # any other one may have been removed
+        has_events = backlog is not None and backlog.waiting
+        if backlog is not None and (name in paused or not is_wanted):
+            backlog = msgspec.structs.replace(backlog, waiting=False)  # this is no time without progress
         status = _compute_status(name, instances, lost, backlog, detector, now_s)
         if name in paused and status.status != "halted":
             status = msgspec.structs.replace(status, status="paused", reason=describe_pause(name))
         elif name in halt_reasons and not instances:
             status = msgspec.structs.replace(status, status="halted", reason=halt_reasons[name])
+        elif name in stopped and status.status == "idle" and (has_events or not is_wanted):
+            status = msgspec.structs.replace(status, status="stopped")
         recent = [reports.compute_recent(report, function_report, now_s) for report, function_report in instances]
         bounds = instances[0][0].duration_bounds_s if instances else []
         counts = _sum_histograms([counts for _, counts in recent])
@@ -247,6 +281,7 @@ def compute_statuses(
         statuses.append(
             msgspec.structs.replace(
                 status,
+                ended_at_ms=last_reports[name][0].reported_at_ms if name in last_reports and not instances else None,
                 records_per_s=round(sum(rate for rate, _ in recent), 3),
                 p50_s=estimate_quantile(bounds, counts, 0.5),
                 p99_s=estimate_quantile(bounds, counts, 0.99),
@@ -289,6 +324,10 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
     for report in function_reports:
         if report.problem and (report.retrying or report.running):
             return "stalled", report.problem
+    if any(blocker.holds_all_keys for report in function_reports for blocker in report.blockers):
+        return "blocked", ""
+    if any(is_lasting(record) for report in function_reports for record in report.failing):
+        return "failing", ""
     for report in function_reports:
         if report.waiting_for:
             return "waiting", f"for {report.waiting_for}"
@@ -298,6 +337,11 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
         name = function_reports[0].function
         return "skipping", f"it has handled no record, and left out {skipped_count:,}; see `sixfold status {name}`"
     return "ok" if function_reports else "idle", ""
+
+
+def is_lasting(record: FailingRecord) -> bool:
+    """Whether a record will have failed for `FAILING_MS` at its next attempt."""
+    return record.next_at_ms - record.since_ms >= FAILING_MS
 
 
 def _count_if_all_skipped(function_reports: Sequence[FunctionReport]) -> int:
@@ -332,7 +376,8 @@ def _compute_status(
     )
     status, reason = summarize_reports(function_reports)
     may_stand_still = any(report.is_waiting or report.is_transferring for report in function_reports)
-    has_work = backlog is not None and backlog.waiting and status != "waiting" and not may_stand_still
+    waits_for_time = any(report.waiting_for for report in function_reports)
+    has_work = backlog is not None and backlog.waiting and not waits_for_time and not may_stand_still
     stall_s = detector.measure_stall_s(name, mark, now_s, has_work=has_work)
     if status not in ("halted", "stalled") and stall_s > STALL_TIMEOUT_S:
         description = f"{backlog.lag if backlog else 0} unhandled records and no progress for {stall_s:.0f} s"

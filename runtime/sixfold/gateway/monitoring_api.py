@@ -1,4 +1,4 @@
-"""Monitoring over HTTP: `/health` for everyone, `/functions` and `/metrics` for operators.
+"""Monitoring over HTTP: `/health` for everyone, `/problems`, `/functions` and `/metrics` for operators.
 
 The data comes from the bus, the supervisor, and the reports that processes publish.
 """
@@ -21,6 +21,7 @@ from sixfold import errors, zones
 from sixfold.auth.credentials import Principal
 from sixfold.catalog import Catalog
 from sixfold.gateway import function_status, report_retention
+from sixfold.gateway.attention import AttentionList
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
@@ -63,7 +64,7 @@ class VerboseHealth(Health, frozen=True, kw_only=True):
 
 
 class MonitoringApi:
-    """Serves `/health`, `/functions` and `/metrics`, and counts the gateway's requests for the metrics."""
+    """Serves `/health`, `/problems`, `/functions` and `/metrics`, and counts the gateway's requests for the metrics."""
 
     def __init__(self, gateway: Gateway, catalog: Catalog) -> None:
         self._process = gateway.process
@@ -77,11 +78,12 @@ class MonitoringApi:
             gateway.process, catalog, is_scoped=gateway.list_own_processes is not None, is_own=self._is_own
         )
         """Provides the current status of the functions."""
+        self.attention = AttentionList(gateway.process, catalog, self.monitor, gateway.list_own_processes)
         self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts, samples=self._collect_ended)
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
         gateway.on_start.append(self.monitor.start)
-        gateway.on_stop.append(self.monitor.stop)
+        gateway.on_stop.extend((self.monitor.stop, self.attention.close))
         if not self.monitor.is_scoped:
             gateway.on_stop.append(self._reporter.finish)  # after its task has ended
             gateway.run_in_background(self._reporter.run, "report requests")
@@ -90,6 +92,7 @@ class MonitoringApi:
     def routes(self) -> list[Route]:
         return [
             Route(path="/health", endpoint=self._serve_health, public=True),
+            Route(path="/problems", endpoint=self._serve_problems),
             Route(path="/functions", endpoint=self.serve_functions),
             Route(path="/metrics", endpoint=self.serve_metrics),
         ]
@@ -121,6 +124,10 @@ class MonitoringApi:
             media_type="application/json",
             headers={"Cache-Control": "no-store"},
         )
+
+    async def _serve_problems(self, _request: Request) -> Response:
+        content = msgspec.json.encode(await self.attention.read())
+        return Response(content, media_type="application/json", headers={"Cache-Control": "no-store"})
 
     async def serve_functions(self, _request: Request) -> Response:
         """Answers `/functions` with the status of each function."""

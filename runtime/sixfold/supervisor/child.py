@@ -169,6 +169,7 @@ class Child:
         self._explain = explain
         self._process: spawn.ChildProcess | None = None
         self._started_at_ms: int | None = None
+        self._down_since_ms: int | None = None
         self._working_since_s: float | None = None
         self.worker_state: WorkerState | None = None
         """What the process reported last; None if it runs no functions."""
@@ -190,6 +191,7 @@ class Child:
             state=self.state.value,
             pid=self._process.pid if self._process else None,
             started_at_ms=self._started_at_ms,
+            down_since_ms=self._down_since_ms,
             restarts=self._restarts,
             reason=self._reason,
             log=str(self._log or ""),
@@ -338,6 +340,8 @@ class Child:
             else:
                 self._reason = self._describe_exit(code)
                 self.failures = count_failures_after(self._policy, self.failures, self._measure_working_s())
+        if self.failures <= 1:
+            self._down_since_ms = clocks.now_ms(self._clock)
         self._process = None
         self._working_since_s = None
         self.apply(end_event)

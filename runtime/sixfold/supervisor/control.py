@@ -65,6 +65,8 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     pid: int | None = None
     started_at_ms: int | None = None
     """Time of the last start in Unix milliseconds."""
+    down_since_ms: int | None = None
+    """Time of its last end, or of the first one if it has crashed several times in a row."""
     restarts: int = 0
     """How often it was restarted after an unexpected end."""
     reason: str = ""
@@ -105,6 +107,13 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
         selected = exact or [process for process in self.processes if process.name.startswith(f"{name}.")]
         problems = [process.describe_problem() for process in selected]
         return problems[0] if problems and all(problems) else ""
+
+    def find_down_since_ms(self, name: str) -> int | None:
+        """Returns when the process `name`, or the last of those `name.*`, went down; None if they all run."""
+        selected = (process for process in self.processes if f"{process.name}.".startswith(f"{name}."))
+        return max(
+            filter(None, (process.down_since_ms for process in selected if process.state != "running")), default=None
+        )
 
     def describe_pending(self) -> str:
         """Describes the processes that are starting, stopping or waiting for a restart; empty if there are none."""
@@ -205,6 +214,12 @@ async def find_status(data_dir: Path, supervisor: str) -> SystemStatus | None:
         return await send_request(data_dir, "status", timeout_s=_REPLY_TIMEOUT_S, supervisor=supervisor)
     except NoSystemError:
         return None
+
+
+async def list_supervisors(data_dir: Path) -> dict[str, SystemStatus]:
+    """Returns the status of each supervisor that runs on `data_dir`, by its name. That of `sixfold up` is the first."""
+    statuses = {name: await find_status(data_dir, name) for name in (SYSTEM, DETACHED)}
+    return {name: status for name, status in statuses.items() if status is not None}
 
 
 async def shut_down(data_dir: Path, supervisor: str, timeout_s: float | None = None) -> bool:

@@ -422,12 +422,6 @@ async def list_workflows(bus: Bus) -> list[str]:
     return [name for name, count in zip(names, counts, strict=True) if count]
 
 
-async def count_stuck(bus: Bus, clock: clocks.Clock) -> dict[str, int]:
-    """Returns the number of stuck runs of each workflow that has some."""
-    counts = {name: len(await RunReader(bus, clock, name).list_stuck_ids()) for name in await list_workflows(bus)}
-    return {name: count for name, count in counts.items() if count}
-
-
 class RunReader:
     """Reads the committed runs of a workflow. No worker needs to run. Expired runs are invisible."""
 

@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 
 from sixfold import capability, errors
 from sixfold.auth import credentials
-from sixfold.dashboard import blocks, panels, server, tokens
+from sixfold.dashboard import attention, blocks, panels, server, tokens
 from sixfold.dashboard.panel import Panel, View
 from sixfold.files import system_file
 from sixfold_events.types.mysql import DatabaseDefined
@@ -327,7 +327,7 @@ async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch
     other = await as_role(system, "modest", ["sts:*"])
     building = list[str]()
     release = asyncio.Event()
-    notices = panels._collect_notices
+    notices = attention._collect_notices
 
     async def blocked_notices(view: View, panel: Panel) -> Any:
         if panel is greeting and view.principal.name.startswith("greedy/"):
@@ -335,7 +335,7 @@ async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch
             await release.wait()
         return await notices(view, panel)
 
-    monkeypatch.setattr(panels, "_collect_notices", blocked_notices)
+    monkeypatch.setattr(attention, "_collect_notices", blocked_notices)
     pages = asyncio.gather(*(fetch_page(system, "overview", greedy) for _ in range(3)))
     await eventually(lambda: building, "the first page is being built")
     assert "page" in await fetch_page(system, "overview", other)
@@ -351,7 +351,7 @@ async def test_the_overview_leads_to_the_processes_when_the_functions_cannot_be_
 ) -> None:
     monkeypatch.setattr(panels, "read_inventory", mock.AsyncMock(side_effect=error))
     page = await fetch_page(system, "overview", sign_token(system))
-    assert (page["blocks"][0]["text"][1]["panel"], len(page["menu"]) > 5) == ("processes", True)
+    assert (page["blocks"][-1]["text"][1]["panel"], len(page["menu"]) > 5) == ("processes", True)
 
 
 async def test_only_the_end_of_a_log_is_read(tmp_path: Path) -> None:

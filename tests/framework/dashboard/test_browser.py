@@ -101,7 +101,7 @@ async def test_the_first_view_is_small_and_leaves_no_ticket_in_the_address(visit
 
 
 async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> None:
-    await visit.task(shows="Waits for approval")
+    await visit.task(shows="waits for approval")
     await visit.task(shows="2 could not be handled", picture="overview")
     await visit.frequent(("charge", "payment.taken"), shows='"customer": "alan"', picture="function")
     await visit.frequent("charge", "Log", shows="the bank did not confirm 120000 cents")

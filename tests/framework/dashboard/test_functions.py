@@ -216,7 +216,7 @@ async def test_all_dead_letters_are_counted_and_grouped(tmp_path: Path, monkeypa
             assert await shows("dead-letters", "Only the oldest 2 dead letters")
             click = build_bulk_click(await fetch_page(system, "dead-letters", token), "Discard listed")
             await send(system, "POST", "pages/dead-letters", token, click)
-            assert await shows("overview", "2 could not be handled")
+            await eventually(lambda: shows("overview", "2 could not be handled"), "the rest is counted", 60)
 
 
 def test_a_halted_or_paused_function_does_not_count_as_running() -> None:

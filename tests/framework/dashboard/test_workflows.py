@@ -64,7 +64,7 @@ async def test_buttons_reach_the_run(system: System, monkeypatch: pytest.MonkeyP
     async def fetch(run_id: str) -> Any:
         return await fetch_page(system, f"workflows?name=travel&run={run_id}", operator)
 
-    assert "1 of its runs cannot continue" in str(await fetch_page(system, "overview", operator))
+    assert "has stuck runs: 1" in str(await fetch_page(system, "overview", operator))
     assert list(find_actions(await fetch("free"))) == ["Resume", "Cancel run", "Terminate"]
     assert find_actions(await fetch("t-1")) == {}
     click = {"action": find_actions(await fetch("waiting"))["Cancel run"]}

@@ -41,7 +41,7 @@ def all_routes(gateway: RunningGateway) -> list[Route]:
     monitoring = MonitoringApi(context, catalog)
     routes = [*monitoring.routes(), *event_routes(context, catalog, monitoring)]
     routes += dashboard_routes.routes(
-        dashboard_routes.DashboardContext(context, catalog, monitoring.monitor, mock.AsyncMock())
+        dashboard_routes.DashboardContext(context, catalog, monitoring.monitor, monitoring.attention, mock.AsyncMock())
     )
     for installed_capability in catalog.capabilities:
         if installed_capability.routes:

@@ -293,7 +293,8 @@ async def test_a_worker_that_waits_as_declared_is_not_stalled(cause: str) -> Non
 
         assert get_status() == "stalled", "it has no reason to wait"
         await harness.publish(Order(number=1), Order(number=1))
-        await waiting.eventually(lambda: get_status() == "ok", "its wait is no stall")
+        expected = "failing" if cause == "retry" else "ok"
+        await waiting.eventually(lambda: get_status() == expected, "its wait is no stall")
         may_end.set()
 
 

@@ -97,10 +97,9 @@ async def test_a_mark_belongs_to_its_letter_and_is_deleted_after_it(bus: Bus, na
     assert await queue.list_waiting() == [4]
     await queue.fill([10, 11, 12])  # created again
     assert await queue.list_waiting() == [10, 11, 12]
-    assert await dead_letters.has_waiting_letters(bus, queue.topic, ())
     await queue.drop(None)
     assert await queue.count_marks() == 3
-    assert not await dead_letters.has_waiting_letters(bus, queue.topic, ())
+    assert await queue.list_waiting() == []
 
 
 @pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)

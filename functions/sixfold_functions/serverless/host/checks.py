@@ -1,29 +1,39 @@
-"""The check `released-functions` of `sixfold doctor`. It reads the catalog and the status, and changes nothing."""
+"""The check `released-functions`. It reads the catalog and the status, and changes nothing."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 
 from sixfold.capability import Problem
+from sixfold.gateway.function_problems import shorten
 from sixfold.process import Process
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.canary.dead_letters import handle_left
-from sixfold_functions.serverless.catalog import ALIASES, FUNCTIONS, RELEASES, STATUS, STORE, VERSIONS, Catalog
+from sixfold_functions.serverless.catalog import (
+    ALIASES,
+    APPLICATIONS,
+    FUNCTIONS,
+    RELEASES,
+    STATUS,
+    STORE,
+    VERSIONS,
+    Catalog,
+)
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.kubernetes import objects
 from sixfold_functions.serverless.model import Controller, FunctionStatus
+from sixfold_functions.serverless.release.summary import summarize
 from sixfold_functions.shared import content_store
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
 
 
 async def check_functions(process: Process) -> AsyncIterator[Problem]:
-    """Yields the problems of all released functions."""
-    bus = process.require_bus()
-    names = [STORE.topic.name, STATUS.topic.name]
-    if len(await bus.topics(names)) < len(names):
+    """Yields the problems of all released functions that only `sixfold doctor` looks for, because that takes long."""
+    if not await _has_topics(process):
         return
+    bus = process.require_bus()
     catalog = await STORE.read(process)
     versions = [
         catalog.get_version(version.application, version.number) or version for version in catalog[VERSIONS].values()
@@ -43,8 +53,6 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
     async for problem in _find_incomplete_rollbacks(process, catalog):
         yield problem
     workloads = list_workloads(catalog)
-    for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS], catalog.controller):
-        yield problem
     sleepers = [name for name, workload in workloads.items() if not workload.specs[0].declaration.workers_min]
     if sleepers and (delay_ms := int(await bus.read_broker_setting(GROUP_DELAY) or 0)):
         yield Problem(
@@ -52,6 +60,35 @@ async def check_functions(process: Process) -> AsyncIterator[Problem]:
             f"set {GROUP_DELAY}=0 on the brokers, or keep one worker with workers=(1, …)",
             is_warning=True,
         )
+
+
+async def _has_topics(process: Process) -> bool:
+    names = [STORE.topic.name, STATUS.topic.name]
+    return len(await process.require_bus().count_partitions(names)) == len(names)
+
+
+async def check_applications(process: Process) -> AsyncIterator[Problem]:
+    """Finds released functions that do not run, and applications whose last release has failed."""
+    if not await _has_topics(process):
+        return
+    statuses = (await STATUS.read(process))[FUNCTIONS]
+    catalog = await STORE.read(process)
+    for problem in find_problems(list_workloads(catalog), statuses, catalog.controller):
+        yield problem
+    by_time = sorted(catalog[RELEASES].values(), key=lambda release: release.started_at_ms)
+    for name, release in {release.application: release for release in by_time}.items():
+        if release.has_failed and name in catalog[APPLICATIONS]:
+            yield Problem(
+                shorten(summarize(release)),
+                f"see `sixfold releases show {name}`; correct the cause, and release it again",
+                is_warning=True,
+                status="failed",
+                subject=name,
+                consequence="the new code is not live",
+                since_ms=release.finished_at_ms,
+                panel="releases",
+                query={"name": name},
+            )
 
 
 async def _find_incomplete_rollbacks(process: Process, catalog: Catalog) -> AsyncIterator[Problem]:
@@ -84,7 +121,15 @@ def find_problems(
                 selector = objects.format_function_selector(name)
                 logs = f"kubectl logs --namespace {controller.namespace} --selector {selector} --prefix"
             fix = f"see `{logs}`; release a fix, or run `sixfold releases rollback {workload.application}`"
-            yield Problem(f"{name}: {status.problem}", fix)
+            yield Problem(
+                f"{name}: {status.problem}",
+                fix,
+                status="failing",
+                subject=workload.application,
+                consequence="its events wait, or its old workers continue",
+                panel="releases",
+                query={"name": workload.application},
+            )
     if unattended:
         fix = "start it with `sixfold up` or `sixfold start serverless.host`, or see `sixfold logs serverless.host`"
         if controller:

@@ -50,6 +50,7 @@ const CELLS = {
       ? html("details", { "data-key": text.slice(0, 200) },
           html("summary", {}, summary ?? html("code", {}, `${text.slice(0, FOLDED_CHARS)}…`)), html("pre", {}, indented(text)))
       : text && html("code", {}, text),
+  sentence: ({ parts }) => html("span", { class: "sentence" }, parts.map((part) => cell(part))),
   // With its key, a button is replaced if its meaning changes. So a key press cannot hit another one.
   action: (action) =>
     html("button", { class: action.tone, "data-key": action.id, "data-action": JSON.stringify(action) }, buttonText(action)),
@@ -64,6 +65,7 @@ export function cell(value, folds = false) {
 /** The value by which a cell is filtered and sorted. */
 function plain(value) {
   if (Array.isArray(value)) return value.map(plain).join(" ");
+  if (value?.parts) return value.parts.map(plain).join("");
   return value?.kind ? (value.text ?? value.at_ms ?? "") : (value ?? "");
 }
 
