@@ -46,6 +46,8 @@ class FailingRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the function then stops. Otherwise the record becomes a dead letter."""
     holds_partition: bool = False
     """Whether all later records of its partition wait for it."""
+    skip_command: str = ""
+    """The `sixfold rewind` that skips only this record, and repeats none; empty if that is not certain."""
 
 
 class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -75,7 +75,7 @@ def find_outages(status: client.DatabaseStatus, system: control.SystemStatus | N
     name = status.name
     volume = status.volume
     primary = client.find_primary(status.servers)
-    details = f"sixfold volume status --volume {volume.volume}"
+    details = f"`sixfold volume status --volume {volume.volume}`"
     volume_fix = f"start its storage nodes, or free their disks; see: {details}"
     since_ms = _find_down_since_ms(system, f"mysql.storage.{name}")
     if since_ms is None and primary and primary.commit_wait_ms:
@@ -99,8 +99,8 @@ def find_outages(status: client.DatabaseStatus, system: control.SystemStatus | N
     if primary is None:
         yield create(
             f"{name} has no primary: {client.describe(status.servers)}",
-            f"start its servers with `sixfold start mysql.server.{name}` or `sixfold up`; if they run, see: sixfold "
-            f"mysql status {name}",
+            f"start its servers with `sixfold start mysql.server.{name}` or `sixfold up`; if they run, see `sixfold "
+            f"mysql status {name}`",
             since_ms=_find_down_since_ms(system, f"mysql.server.{name}"),
         )
 

@@ -46,7 +46,7 @@ async def _show(view: View) -> Page:
     ) as client:
         state = await client.status()
     status, problem = _summarize_health(state)
-    page_blocks: list[Block] = [Note(problem, status.tone)] if problem else []
+    page_blocks: list[Block] = [Note(blocks.sentence(problem), status.tone)] if problem else []
     if state.replaced:
         page_blocks.append(Note(f"{state.replacement} is replacing {state.replaced}.", "busy"))
     responding = Tile("Nodes that respond", f"{state.responding_nodes} of {len(state.nodes)}")

@@ -157,9 +157,9 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
             return "Free some space on the disks of the full nodes"
         if "down" in states:
             start = placement.start_command(self.volume)
-            return f"Start the nodes that are down: {start}. If they crash, their logs say what to do"
+            return f"Start the nodes that are down: `{start}`. If they crash, their logs say what to do"
         if "unknown" in states:
-            return "Check the machines and brokers of the nodes that do not respond: sixfold doctor"
+            return "Check the machines and brokers of the nodes that do not respond: `sixfold doctor`"
         return "Wait until the nodes have caught up, which needs a running writer"
 
 

@@ -26,6 +26,7 @@ from sixfold.worker import dead_letters
 from sixfold.worker.error_groups import ErrorGroups
 from sixfold.worker.handled_letters import Mark
 from sixfold_events import cloudevents
+from sixfold_events.type_registry import TypeRegistry
 
 MAPPING_TOPIC_PREFIX = "lambda."
 """Prefix of the dead-letter topics of event source mappings, whose functions no app declares."""
@@ -131,13 +132,14 @@ async def redrive(
             + ("" if include_all else "; for the last case, try --all")
         )
     if returned is None:
-        outcome = f"{function} has not finished them yet; see `sixfold status {function}`. What fails is listed again."
+        outcome = f"{result.describe_wait(function)}; see `sixfold status {function}`. What fails is listed again."
         return Result(data, [text, outcome])
     views: list[View] = [text]
     if result.sent:
         views.append(f"{function} has handled {len(result.sent) - len(returned):,} of {len(result.sent):,}.")
     if returned:
-        rows = [_build_row(listed.number, listed.letter, handled=False) for listed in returned[:_NUMBERS_MAX]]
+        registry = base.get_catalog(ctx).registry
+        rows = [_build_row(listed.number, listed.letter, registry, handled=False) for listed in returned[:_NUMBERS_MAX]]
         views += [f"dead letters again: {len(returned):,}{_format_numbers(data['returned'])}", _render_table(rows)]
     return Result(data, views)
 
@@ -266,7 +268,10 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
                 async with dead_letters.DeadLetters(event_bus, function) as letters:
                     async for listed in letters.iter_letters(handled=include_all):
                         letter = listed.letter
-                        rows.add(_build_row(listed.number, letter, handled=letters.is_handled(listed.mark)))
+                        if (letter.key or b"").startswith(b"\0"):  # it may be Avro
+                            await schema.load_record_schema(process, letter.to_record())
+                        is_handled = letters.is_handled(listed.mark)
+                        rows.add(_build_row(listed.number, letter, process.registry, handled=is_handled))
                         groups[function.name].add(listed.number, letter.error_type, letter.error_message)
     if not as_json and any(function_groups.count > 1 for function_groups in groups.values()):
         output.console.print(_render_groups(groups))
@@ -281,7 +286,9 @@ def _render_groups(groups: dict[str, ErrorGroups]) -> Table:
     return table
 
 
-def _build_row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -> dict[str, Any]:
+def _build_row(
+    offset: int, letter: dead_letters.DeadLetter, registry: TypeRegistry, *, handled: bool
+) -> dict[str, Any]:
     return {
         "function": letter.function,
         "offset": offset,
@@ -289,6 +296,7 @@ def _build_row(offset: int, letter: dead_letters.DeadLetter, *, handled: bool) -
         "topic": letter.topic,
         "partition": letter.partition,
         "original_offset": letter.offset,
+        "key": None if letter.key is None else output.format_key(letter.to_record(), registry),
         "attempts": letter.attempts,
         "redrives": letter.redrives,
         "error_type": letter.error_type,
@@ -304,13 +312,14 @@ def _render_table(rows: list[dict[str, Any]]) -> Table | str:
         return (
             "no dead letters; a record becomes one after its last attempt. `sixfold top` shows functions with retries"
         )
-    table = Table("Function", "Number", "Source", "Type", "Attempts", "Error")
+    table = Table("Function", "Number", "Source", "Key", "Type", "Attempts", "Error")
     for row in rows:
         table.add_row(
             output.escape_markup(row["function"]),
             str(row["offset"]) + (" (handled)" if row["handled"] else ""),
             output.escape_markup(f"{row['topic']}:{row['partition']}:{row['original_offset']}")
             + (" (value only there)" if row["missing"] else ""),
+            output.escape_markup(row["key"] or ""),
             output.escape_markup(row["type"]),
             str(row["attempts"]) + (f" (redriven {row['redrives']}x)" if row["redrives"] else ""),
             output.escape_markup(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}")
@@ -329,7 +338,7 @@ async def _read_details(ctx: typer.Context, process: Process, name: str, offset:
         raise UsageError(f"{name} has no dead letter {offset}; `sixfold dlq list {name}` lists them")
     letter = dead_letters.parse_dead_letter(record)
     async with dead_letters.DeadLetters(event_bus, function) as letters:
-        row = _build_row(record.offset, letter, handled=letters.is_handled(Mark.from_record(record)))
+        row = _build_row(record.offset, letter, process.registry, handled=letters.is_handled(Mark.from_record(record)))
     source_record = await dead_letters.read_original(event_bus, letter) if letter.missing else None
     if source_record is not None:
         letter = dead_letters.with_original_record(letter, source_record)

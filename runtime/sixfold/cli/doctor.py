@@ -2,8 +2,8 @@
 
 It also runs the checks of `gateway/attention.py`, which find work that does not succeed.
 
-No check changes anything. So the embedded bus is opened only while another process owns it: the first process that
-opens it becomes its owner, and writes to it.
+No check repairs anything. But the first process that opens the embedded log becomes its owner, and writes to it. So
+only the check of functions opens a log without an owner, and only if the checks of its files have found nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.cli import base, deep_checks, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
-from sixfold.cli.problems import format_problem
+from sixfold.cli.problems import format_problem, may_have_work
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
@@ -114,11 +114,13 @@ async def run_checks(settings: base.Settings, port: int, *, deep: bool = False) 
                 checks.setdefault(name, functools.partial(system.run_bus_checks, references))
         if deep:
             checks |= list_deep_checks(settings.data_dir, settings.bus_url, catalog)
-        results = [await run_check(name, check) for name, check in checks.items()]
-        return [
-            msgspec.structs.replace(result, usage=system.usage) if result.check == "stores" else result
-            for result in results
-        ]
+        results = {}
+        for name in sorted(checks, key=lambda name: name != "log"):  # the log is verified before it is opened
+            results[name] = await run_check(name, checks[name])
+            if name in ("log", "data-directory", "formats", "bus") and results[name].status != "ok":
+                system.may_own_log = False
+        results["stores"] = msgspec.structs.replace(results["stores"], usage=system.usage)
+        return [results[name] for name in checks]
 
 
 def list_deep_checks(data_dir: Path, bus_url: str, catalog: Catalog) -> dict[str, Check]:
@@ -284,6 +286,8 @@ class _SystemChecks:
         self._bus: bus.Bus | None = None
         self._topics: Mapping[str, bus.TopicSpec] | None = None
         self._is_home_away = False
+        self._processes: list[control.ProcessStatus] = []
+        self.may_own_log = True
         self.usage: list[stores.Usage] = []
 
     async def check_processes(self) -> AsyncIterator[Problem]:
@@ -299,9 +303,9 @@ class _SystemChecks:
             )
         elif not supervisors:
             raise _SkippedError("no system of `sixfold up` runs")
-        for supervisor in supervisors:
-            for problem in attention.find_process_problems(supervisor.processes):
-                yield problem
+        self._processes = [process for supervisor in supervisors for process in supervisor.processes]
+        for problem in attention.find_process_problems(self._processes):
+            yield problem
 
     def check_port(self, port: int) -> Iterator[Problem]:
         """Reports a problem if `port` is not available for the gateway. Skips the check while Sixfold is running."""
@@ -355,20 +359,26 @@ class _SystemChecks:
         except errors.SixfoldError as error:
             self._catalog = load_catalog(only=self._settings.only)
             yield Problem(str(error), "correct the code or --app, or install what it imports into this Python")
-        if self._bus is None:
+        event_bus = self._bus
+        if event_bus is None and self.may_own_log and may_have_work(self._settings):
+            opening = bus.open_bus(self._settings.bus_url, data_dir=self._settings.data_dir)
+            event_bus = await self._stack.enter_async_context(opening)
+        if event_bus is None:
+            if not self.may_own_log:
+                raise _SkippedError("the bus is not opened until the other problems are solved")
             if self._settings.apps:
                 return
-            raise _SkippedError("none runs, and there is no --app")
+            raise _SkippedError("none has run, and there is no --app")
         for function in self._catalog.user_functions:
-            for warning in await truncated_inputs.list_warnings(self._bus, function):
+            for warning in await truncated_inputs.list_warnings(event_bus, function):
                 yield Problem(f"{function.name}: {warning}", truncated_inputs.ADVICE, is_warning=True)
-        process = self._create_process(self._bus)
+        process = self._create_process(event_bus)
         monitor = FunctionMonitor(process, self._catalog)
         await monitor.load()
         waiting = self._list_waiting_functions()
         for status in _merge_stalls((await monitor.get_statuses())[0], await self._fetch_statuses()):
             if status.name not in waiting:
-                for problem in function_problems.find(status, clocks.now_ms(process.clock)):
+                for problem in function_problems.find(status, clocks.now_ms(process.clock), self._processes):
                     yield problem
         attention_list = attention.AttentionList(process, self._catalog, monitor)
         for check in (attention_list.check_workflows, attention_list.check_dead_letters):
@@ -496,7 +506,7 @@ def doctor(
     ] = False,
     only: base.OnlyOption = None,
 ) -> Result:
-    """Find frequent faults of a set-up, and say how to fix each. Changes nothing, and needs no running system.
+    """Find frequent faults of a set-up, and say how to fix each. Repairs nothing, and needs no running system.
 
     The exit code is 1 if there is a fault. Warnings do not change it.
 

@@ -27,6 +27,7 @@ from sixfold import errors, platform, times
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.bus.base import Bus, BusRejectedError
 from sixfold.cli import base, output
+from sixfold.cli import problems as problem_commands
 from sixfold.cli.command import Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
@@ -251,34 +252,42 @@ def _has_ended(report: ProcessMetricsReported, process: Process) -> bool:
     return report.stopped or is_silent or platform.has_process_ended(report.pid, report.pid_namespace)
 
 
-async def show_outcomes(ctx: typer.Context, name: str) -> Result:
+async def show_outcomes(ctx: typer.Context, name: str, *, has_gateway: bool) -> Result:
     """Implements `sixfold status NAME`. If no process runs the function, it shows the counts of the last ones."""
+    advice = "a function is known once it has run on this bus"
+    if not problem_commands.may_have_work(base.get_settings(ctx)):
+        raise errors.unknown_name_error("function", name, (), advice)
     async with base.process(ctx, [ProcessMetricsReported]) as process:
         bus = process.require_bus()
         topic = ProcessMetricsReported.__event__.topic
         reports = await read_process_reports(bus) if topic in await bus.topics([topic]) else []
         names = {function.function for report in reports for function in report.functions}
         if name not in names:
-            raise errors.unknown_name_error("function", name, names, "a function is known once it has run on this bus")
+            raise errors.unknown_name_error("function", name, names, advice)
         running = await read_latest_reports(process)
         paused = await list_paused(process, [name + PAUSE_SUFFIX] if await bus.topics([name + PAUSE_SUFFIX]) else [])
         entries = []
         views: list[View] = []
         for part in [name, *names & {name + key_by.SUFFIX}]:
-            status = RunningFunction(part, "stopped")
-            if part in running:
-                status = await _summarize(process, part, running[part])
+            own_reports = [report for report in reports if any(entry.function == part for entry in report.functions)]
+            last_reports = [entry for entry in own_reports[-1].functions if entry.function == part]
+            status = await _summarize(process, part, running.get(part, last_reports))
+            if part not in running:
+                status = RunningFunction(part, "stopped", status.lag)
             if part in paused:
                 status = await _summarize_pause(process, part, status)
-            own_reports = [report for report in reports if any(entry.function == part for entry in report.functions)]
             live_reports = [report for report in own_reports if not _has_ended(report, process)]
             counts = count_outcomes(part, live_reports or own_reports)
             entries.append({**msgspec.structs.asdict(status), "outcomes": counts})
             rows = table(counts.list_rows(), {"Outcome": "outcome", "Records": lambda row: f"{row.records:,}"})
             views += [render_running([status], failing_records.RECORDS_MAX), rows]
+        problems = await problem_commands.read(ctx, has_gateway=has_gateway)
+    problems = problems and [problem for problem in problems if problem.subject in (name, name + key_by.SUFFIX)]
     main, *companion = entries
     views.append("counted by its running processes" if name in running else "counted by its ended processes")
-    return Result({**main, "key_by": next(iter(companion), None)}, views)
+    if problems:
+        views.append(problem_commands.render(problems))
+    return Result({**main, "key_by": next(iter(companion), None), "problems": problems}, views)
 
 
 async def read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:

@@ -53,7 +53,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
         "offset": record.offset,
     }
     if record.key is not None:
-        cloud_event["partitionkey"] = _format_key(record, registry)
+        cloud_event["partitionkey"] = format_key(record, registry)
     for name, value in (
         ("correlationid", attributes.correlation_id),
         ("causationid", attributes.causation_id),
@@ -136,7 +136,8 @@ def decode_key(record: bus.Record, registry: TypeRegistry) -> Any:
     return registry.decode_any(key, (), subject=f"{record.topic}-key")
 
 
-def _format_key(record: bus.Record, registry: TypeRegistry) -> str:
+def format_key(record: bus.Record, registry: TypeRegistry) -> str:
+    """Returns the key of `record` as text; empty if it has none."""
     with contextlib.suppress(DecodeError):
         if (data := decode_key(record, registry)) is not None:
             return data if isinstance(data, str) else msgspec.json.encode(data).decode()

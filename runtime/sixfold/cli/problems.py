@@ -14,11 +14,26 @@ from sixfold.capability import Problem
 from sixfold.catalog import SYSTEM, Catalog
 from sixfold.cli import base, output
 from sixfold.cli.command import Markup
+from sixfold.files import system_file
 from sixfold.process import Process
+from sixfold_events.types.system import ProcessMetricsReported
 
 PROBLEMS_MAX = 50
 """Problems that are printed. `--json` has all."""
 _WAIT_S = 10.0
+
+
+def may_have_work(settings: base.Settings) -> bool:
+    """Whether to open the bus for the checks of work. Raises BusError.
+
+    The first process that opens the embedded log creates it, or writes to it. So a log without an owner is opened only
+    if it is complete, has this version's format, and has the topic in which functions report.
+    """
+    data_dir = settings.data_dir
+    if not settings.bus_url.startswith("embedded:") or bus.log_has_owner(data_dir):
+        return True
+    log = None if (data_dir / system_file.RESTORING_FILE).exists() else bus.inspect_log(data_dir)
+    return log is not None and ProcessMetricsReported.__event__.topic in log.topics
 
 
 async def read(ctx: typer.Context, *, has_gateway: bool) -> list[Problem] | None:
@@ -43,12 +58,12 @@ async def _fetch(ctx: typer.Context) -> list[Problem]:
 
 
 async def _find(ctx: typer.Context) -> list[Problem]:
+    settings = base.get_settings(ctx)
+    if not may_have_work(settings):
+        return []
     from sixfold.gateway.attention import AttentionList
     from sixfold.gateway.function_monitor import FunctionMonitor
 
-    settings = base.get_settings(ctx)
-    if settings.bus_url.startswith("embedded:") and not bus.log_has_owner(settings.data_dir):
-        return []  # this command must not become the owner
     # The services are slow to import, and only `sixfold up` runs them.
     catalog = base.get_catalog(ctx).events_only if base.find_running_system(ctx) else Catalog([SYSTEM])
     async with bus.open_bus(settings.bus_url, data_dir=settings.data_dir) as event_bus:

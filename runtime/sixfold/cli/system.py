@@ -66,7 +66,8 @@ async def status(
     if name is not None:
         from sixfold.cli.functions import show_outcomes
 
-        return await show_outcomes(ctx, name)
+        has_gateway = base.find_running_system(ctx) is not None and await fetch_function_statuses(ctx) is not None
+        return await show_outcomes(ctx, name, has_gateway=has_gateway)
     result = await _read_status(ctx)
     has_gateway = base.find_running_system(ctx) is not None and result.data["functions"] is not None
     problems = await problem_commands.read(ctx, has_gateway=has_gateway)
@@ -118,16 +119,16 @@ async def _read_foreground_status(ctx: typer.Context) -> Result:
 
     settings = base.get_settings(ctx)
     running = {}
-    is_bus_up = False
+    is_bus_down = False
     if not settings.bus_url.startswith("embedded:") or bus.log_has_owner(settings.data_dir):
         try:
             async with asyncio.timeout(_BUS_WAIT_S):
                 running = await functions.read_status_from_bus(ctx)
-            is_bus_up = True
         except TimeoutError:
+            is_bus_down = True
             output.errors.print(f"running functions are not shown: the bus did not respond within {_BUS_WAIT_S:g} s")
     if not running:
-        if is_bus_up and (problems := await problem_commands.read(ctx, has_gateway=False)):
+        if not is_bus_down and (problems := await problem_commands.read(ctx, has_gateway=False)):
             output.errors.print(problem_commands.render(problems), highlight=False, soft_wrap=True)
         raise control.no_system_error(settings.data_dir)
     running_functions = [running[name] for name in sorted(running)]

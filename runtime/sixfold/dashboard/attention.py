@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from sixfold.capability import Problem
-from sixfold.dashboard.blocks import Action, Age, Cell, Code, Sentence, Status, Table, link
+from sixfold.dashboard.blocks import Action, Age, Cell, Status, Table, link, sentence
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.attention import describe_error
 
@@ -48,14 +48,16 @@ async def _find_actions(view: View, problem: Problem, panel: Panel | None) -> li
 
 
 def _build_row(problem: Problem, actions: Sequence[Action]) -> Sequence[Cell]:
-    parts = problem.fix.split("`")  # commands are between backticks
-    step = Sentence([Code(part) if index % 2 else part for index, part in enumerate(parts) if part])
+    step = sentence(problem.fix)
+    cause = (
+        sentence(problem.description) if problem.status in ("paused", "skipping") else problem.description
+    )  # may quote data
     subject: list[Cell] = [
         Status(problem.status, "bad" if problem.is_failure else "warning"),
         link(problem.subject, problem.panel, **problem.query) if problem.panel else problem.subject,
         None if problem.since_ms is None else Age(problem.since_ms),
     ]
-    return subject, problem.description, problem.consequence, [[*actions], step] if actions else step
+    return subject, cause, sentence(problem.consequence), [[*actions], step] if actions else step
 
 
 async def build_progress_table(view: View, panels: Sequence[Panel]) -> Table:

@@ -104,6 +104,11 @@ class Action(_Tagged):
 type Cell = str | int | float | Link | Status | Time | Age | Copy | Code | Sentence | Action | list[Cell] | None
 
 
+def sentence(text: str) -> Sentence:
+    """Converts a message whose commands are between backticks."""
+    return Sentence([Code(part) if index % 2 else part for index, part in enumerate(text.split("`")) if part])
+
+
 def link(text: str, panel: str, /, **query: str) -> Link:
     """Creates a link. Empty values are left out of its query."""
     return Link(text, panel, {name: value for name, value in query.items() if value})

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from sixfold.cli import output
 from sixfold.dashboard.blocks import Action, Cell, Note, Time, Tone, link, shorten
 from sixfold.dashboard.panel import View
 from sixfold.dashboard.records import DeadLetterStore
@@ -34,14 +35,6 @@ def format_error(letter: DeadLetter, chars_max: int) -> str:
     return f"{error}; its redrive was skipped: {letter.skipped}" if letter.skipped else error
 
 
-def _describe(listed: ListedDeadLetter) -> str:
-    letter = listed.letter
-    batch = f" A redrive sends all of its repeatable batch {listed.batch_id}." if listed.batch_id else ""
-    return (
-        f"#{listed.number} from {letter.topic}:{letter.partition}:{letter.offset}, {format_error(letter, 80)}.{batch}"
-    )
-
-
 def _list_buttons(listed: ListedDeadLetter) -> tuple[_Button, ...]:
     return (_REDRIVE, _FORCE, _DISCARD) if listed.letter.skipped else (_REDRIVE, _DISCARD)
 
@@ -62,7 +55,7 @@ class LetterActions:
             return self._view.action(
                 button.verb + button.manner,
                 lambda _: self._run(button, [listed]),
-                about={"Function": self._function.name, "Letter": _describe(listed), "Published": published},
+                about={"Function": self._function.name, "Letter": self._describe(listed), "Published": published},
                 confirm=button.question.format("this dead letter"),
                 tone=button.tone,
             )
@@ -75,13 +68,21 @@ class LetterActions:
             self._view.bulk_action(
                 f"{button.verb} listed{button.manner}",
                 functools.partial(self._run, button),
-                [(_describe(listed) if button in _list_buttons(listed) else "", listed) for listed in letters],
+                [(self._describe(listed) if button in _list_buttons(listed) else "", listed) for listed in letters],
                 about={"Function": self._function.name},
                 confirm=button.question.format("these dead letters"),
                 tone=button.tone,
             )
             for button in (_REDRIVE, _FORCE, _DISCARD)
         ]
+
+    def _describe(self, listed: ListedDeadLetter) -> str:
+        letter = listed.letter
+        source = f"{letter.topic}:{letter.partition}:{letter.offset}"
+        if key := output.format_key(letter.to_record(), self._view.process.registry):
+            source += f", key {output.escape_control(shorten(key))}"
+        batch = f" A redrive sends all of its repeatable batch {listed.batch_id}." if listed.batch_id else ""
+        return f"#{listed.number} from {source}, {format_error(letter, 80)}.{batch}"
 
     async def _run(self, button: _Button, selected: Sequence[ListedDeadLetter]) -> Note:
         numbers = {listed.number for listed in selected}
@@ -102,7 +103,7 @@ class LetterActions:
             return Note(["Nothing was sent.", *remarks], "bad")
         returned = await letters.wait_for_returned(result, self._view.outcome_wait_s)  # without the store's lock
         if returned is None:
-            text = f"Sent {len(result.sent):,} back, but {name} has not finished yet. What fails is listed again."
+            text = f"Sent {len(result.sent):,} back, but {result.describe_wait(name)}. What fails is listed again."
             return Note([text, *remarks, link("Lag", "functions", name=name, tab="lag")], "warning")
         if returned:
             first = returned[0]

@@ -266,9 +266,9 @@ async def _render_system(view: View) -> list[Block]:
     statuses = [entry.status for entry in snapshot.entries.values()]
     letter_counts = await count_dead_letters(view)
     running = count_running(statuses)
-    unhealthy_count = sum(blocks.status(status.status).tone == "bad" for status in statuses)
+    is_down = running < len(statuses) and not all(status.is_healthy for status in statuses)
     tiles = [
-        Tile("Functions running", link(f"{running} of {len(statuses)}", "functions"), "bad" if unhealthy_count else ""),
+        Tile("Functions running", link(f"{running} of {len(statuses)}", "functions"), "bad" if is_down else ""),
         Tile("Events per second", round(sum(status.records_per_s for status in statuses), 1)),
         Tile("Lag", sum(status.lag or 0 for status in statuses)),
         Tile("Dead letters", link(f"{sum(letter_counts.values()):,}", "dead-letters"), "bad" if letter_counts else ""),
@@ -314,7 +314,7 @@ def _build_graph(
     ]
     topics = list(dict.fromkeys(name for entry in entries for name in (*entry.consumes, *entry.emits)))
     nodes = [
-        blocks.Node(_link_to_topic(name), f"up to {snapshot.sizes.get(name, 0):,} records", round=True)
+        blocks.Node(_link_to_topic(name), f"records: up to {snapshot.sizes.get(name, 0):,}", round=True)
         for name in topics
     ]
     edges: list[tuple[int, int, bool]] = []
@@ -401,7 +401,7 @@ async def _show_function(
     if status.status == "waiting":
         page_blocks.append(Note(f"Its event time stands still. It waits {status.reason}.", "warning"))
     elif status.status == "paused":
-        page_blocks.append(Note(f"It is paused {status.reason}.", "warning"))
+        page_blocks.append(Note(blocks.sentence(f"It is paused {status.reason}."), "warning"))
     elif status.status == "skipping":
         page_blocks.append(Note("It has handled no record. Check its filter and its types.", "warning"))
     elif status.reason:
@@ -549,20 +549,22 @@ async def _render_letters(view: View, function: AnyFunction) -> list[Block]:
 async def _build_letters_table(
     view: View, function: AnyFunction, pending: Sequence[ListedDeadLetter], actions: LetterActions
 ) -> Table:
+    events = [await records.record_to_json(view.process, listed.letter.to_record()) for listed in pending]
     rows: list[Sequence[Cell]] = [
         (
             _link_to_letter(function, listed.number),
             None if listed.letter.timestamp_ms < 0 else Time(listed.letter.timestamp_ms),
+            Code(records.format_key(event)),
             format_error(listed.letter, 300),
-            records.format_data(await records.record_to_json(view.process, listed.letter.to_record())),
+            records.format_data(event),
             records.format_headers(listed.letter.headers),
             listed.letter.attempts,
             records.link_to_trace(function.dead_letter_topic, 0, listed.number),
             [*actions.build_for_letter(listed)],
         )
-        for listed in pending
+        for listed, event in zip(pending, events, strict=True)
     ]
-    columns = ("Number", "Published", "Error", "Data", "Headers", "Attempts", "Trace", "Actions")
+    columns = ("Number", "Published", "Key", "Error", "Data", "Headers", "Attempts", "Trace", "Actions")
     return Table(
         f"Dead letters of {function.name}", columns, rows, "No dead letters.", actions.build_for_table(pending)
     )

@@ -82,11 +82,16 @@ def _hash_path(path: Path) -> str:
     return f"{zlib.crc32(bytes(path)):08x}"
 
 
+def is_own(function: AnyFunction) -> bool:
+    """Whether the function's code is Sixfold's own."""
+    return get_module_name(function).partition(".")[0] in ("sixfold", "sixfold_functions")
+
+
 def describe(function: AnyFunction) -> Identity | None:
     """Returns None for Sixfold's own functions."""
-    module = get_module_name(function)
-    if module.partition(".")[0] in ("sixfold", "sixfold_functions"):
+    if is_own(function):
         return None
+    module = get_module_name(function)
     file = get_file(function)
     membership = memberships.get(function)
     has_start = function.workflow.start if hasattr(function, "workflow") else not function.has_default_start

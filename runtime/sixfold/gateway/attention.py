@@ -139,9 +139,10 @@ class AttentionList:
     async def _check_functions(self) -> AsyncIterator[Problem]:
         """Finds functions that do not run or cannot continue, and the keys and partitions that fail."""
         statuses, _ = await self._monitor.get_statuses()
+        processes = await self.list_processes() if any(status.ended_at_ms for status in statuses) else ()
         now_ms = clocks.now_ms(self._process.clock)
         for status in statuses:
-            for problem in function_problems.find(status, now_ms):
+            for problem in function_problems.find(status, now_ms, processes):
                 yield problem
 
     async def check_dead_letters(self) -> AsyncIterator[Problem]:

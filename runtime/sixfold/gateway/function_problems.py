@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from sixfold import times
 from sixfold.capability import Problem, WorkStatus
+from sixfold.declaration import key_by
 from sixfold.gateway.dead_letter_counter import WaitingLetters
 from sixfold.gateway.function_status import FunctionStatus, is_lasting
+from sixfold.supervisor.control import ProcessStatus
 from sixfold.telemetry import failing_records
 from sixfold_events.types.system import Blocker, FailingRecord
 
@@ -19,7 +21,7 @@ _ADVICE: dict[WorkStatus, tuple[str, str]] = {
     "halted": (_EVENTS_WAIT, "correct the cause, and start it again; `sixfold logs --function {name}` has more"),
     "gone": (_EVENTS_WAIT, "start it again; if it ran out of memory, the kernel's log (dmesg) says so"),
     "stalled": (_EVENTS_WAIT, "see `sixfold logs --function {name}`; correct the cause, and start it again"),
-    "stopped": (_EVENTS_WAIT, "start it again with `sixfold run`, or its process with `sixfold start`"),
+    "stopped": (_EVENTS_WAIT, "start it again as before, with `sixfold run FILE` or `sixfold up`"),
     "paused": (_EVENTS_WAIT, "`sixfold resume {name}`"),
     "waiting": ("its later events, windows and timers wait too", "let the function that it waits for catch up"),
     "skipping": ("it does not return to the records that it has left out", "check its filter and its event types"),
@@ -27,16 +29,17 @@ _ADVICE: dict[WorkStatus, tuple[str, str]] = {
 """The consequence and the next step, by the status of a function."""
 
 
-def find(status: FunctionStatus, now_ms: int) -> Iterator[Problem]:
-    """Yields the problems of a function as a whole, and those of its keys and partitions."""
+def find(status: FunctionStatus, now_ms: int, processes: Sequence[ProcessStatus]) -> Iterator[Problem]:
+    """Yields the problems of a function as a whole, and those of its keys and partitions. `processes` are the supervised ones."""
     for word, (consequence, fix) in _ADVICE.items():
         # Without events, a stopped function loses nothing. It may have been removed.
         if status.status == word and (word != "stopped" or (status.lag and status.age_s != 0)):
             separator = ": " if status.reason and word not in ("paused", "waiting") else " "
             lag = f"; lag: {status.lag:,}" if status.lag else ""
+            has_ended = word in ("stopped", "stalled") and status.ended_at_ms is not None
             yield Problem(
                 f"{status.name} is {word}{separator}{status.reason}".rstrip() + lag,
-                fix.format(name=status.name),
+                _advise_start(status.name, processes) if has_ended else fix.format(name=status.name),
                 is_warning=status.is_healthy,
                 status=word,
                 subject=status.name,
@@ -57,6 +60,15 @@ def find(status: FunctionStatus, now_ms: int) -> Iterator[Problem]:
         yield _describe_blocker(status, blocker, now_ms)
 
 
+def _advise_start(name: str, processes: Sequence[ProcessStatus]) -> str:
+    """Returns the next step for a function that no process runs."""
+    own = [process for process in processes if name.removesuffix(key_by.SUFFIX) in process.functions]
+    if stopped := [process.name for process in own if process.state == "stopped"]:
+        return f"`sixfold start {' '.join(stopped)}`"
+    _, fix = _ADVICE["stalled" if own else "stopped"]  # a supervisor tries to start it
+    return fix.format(name=name)
+
+
 def _describe_failure(status: FunctionStatus, record: FailingRecord, blocker: Blocker | None, now_ms: int) -> Problem:
     name = status.name
     subject = "one record" if record.key is None else f"the key {record.key!r}"
@@ -67,9 +79,12 @@ def _describe_failure(status: FunctionStatus, record: FailingRecord, blocker: Bl
     consequence = failing_records.describe_end(record, now_ms)
     if record.holds_partition:
         consequence += "; the rest of its partition waits until then"
+    skip = "see docs/operations/pause.md#rewind"
+    if record.skip_command:
+        skip = f"run `sixfold pause {name}`, `{record.skip_command}` and `sixfold resume {name}` while it still fails"
     return Problem(
         f"{description}; {blocker.description}" if blocker else description,
-        "correct the cause, and its next attempt succeeds. To skip the event, see docs/operations/pause.md#rewind",
+        f"correct the cause, and its next attempt succeeds. To skip the event, {skip}",
         is_warning=not (blocker and blocker.is_near_deletion),
         status="failing",
         subject=name,

@@ -197,6 +197,7 @@ class Child:
             log=str(self._log or ""),
             crashes=0 if self.was_killed else self.failures,
             unready_reason=self._find_unready_reason(),
+            functions=self.spec.functions,
         )
 
     @property

@@ -77,6 +77,8 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How often it has ended in a row; 0 if a signal killed it the last time."""
     unready_reason: str = ""
     """Why it fails a readiness probe, in addition to `state`. For example, it has crashed recently."""
+    functions: tuple[str, ...] = ()
+    """The user's functions that it runs."""
 
     @property
     def is_in_first_start(self) -> bool:

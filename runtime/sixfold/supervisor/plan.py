@@ -114,6 +114,8 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it gets the gateway's listening socket."""
     stops_after: tuple[str, ...] = ()
     """See `Service.stops_after`."""
+    functions: tuple[str, ...] = ()
+    """The user's functions that it runs."""
 
     def is_stopped_after(self, other: ProcessSpec) -> bool:
         """Whether `other` must have ended before this process is asked to stop."""
@@ -161,8 +163,11 @@ def plan(
 def _plan_own_functions(settings: Settings, functions: Iterable[str]) -> list[ProcessSpec]:
     names = [name for name in functions if not matches_any(f"{FUNCTIONS}.{name}", settings.without)]
     if settings.shared_process and names:
-        return [ProcessSpec(name=SHARED, command=run_command(settings, *names))]
-    return [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in names]
+        return [ProcessSpec(name=SHARED, command=run_command(settings, *names), functions=tuple(names))]
+    return [
+        ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name), functions=(name,))
+        for name in names
+    ]
 
 
 def run_command(settings: Settings, *names: str) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ costs nothing here. Nothing is stored: the next owner of a partition learns the 
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -13,7 +14,8 @@ from sixfold import clock as clocks
 from sixfold import encryption, times, tracebacks
 from sixfold.bus.base import Record
 from sixfold.concurrency.repeat_filter import VARIANTS_MAX, remove_values
-from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration import identity
+from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.telemetry.failing_records import Failure
 from sixfold.worker import retry
 from sixfold.worker.blockers import format_key
@@ -58,11 +60,12 @@ class RetryState(NamedTuple):
 class FailureTracker:
     """The failing records of one worker."""
 
-    def __init__(self, function: AnyFunction, clock: clocks.Clock, *, has_plaintext: bool) -> None:
+    def __init__(self, function: AnyFunction, clock: clocks.Clock, *, has_plaintext: bool, is_released: bool) -> None:
         """Set `has_plaintext` if the handler sees the values of encrypted fields, which its errors could quote."""
         self._function = function
         self._clock = clock
         self._has_plaintext = has_plaintext
+        self._is_released = is_released
         self._attempts_max = int(min(function.retry.attempts_max, _ATTEMPTS_MAX))
         is_serial = function.ordering in ("partition", "time") or function.has_repeatable_batches
         self._holds_partition = is_serial and not function.uses_retry_topic
@@ -96,6 +99,7 @@ class FailureTracker:
             gives_up_at_ms=self._estimate_end_ms(state, now_ms),
             stops_function=state.stops_function,
             holds_partition=self._holds_partition,
+            skip_command=self._format_skip_command(item),
         )
         change_count = 0 if previous is None else previous.change_count
         if previous is None:
@@ -107,6 +111,22 @@ class FailureTracker:
         failure = Failure(record, cause.error_hash, cause.pattern_hash, change_count + is_new)
         item.partition.failures[item.record.offset] = failure
         return is_new
+
+    def _format_skip_command(self, item: QueuedRecord) -> str:
+        """A rewind skips all earlier records, and forgets which later ones are finished. So there must be neither."""
+        function = self._function
+        record = item.record
+        partition = item.partition
+        is_serial = self._holds_partition and function.ordering == "partition" and function.batch is None
+        is_input = record.topic in function.topics and record.topic != function.retry_topic
+        if not (is_serial and is_input and type(function) is Function and partition.is_only_gap(record)):
+            return ""
+        if identity.is_own(function):  # a service needs --force
+            return ""
+        app = [] if self._is_released else ["--app", str(identity.get_file(function))]
+        position = ["--topic", record.topic, "--partition", str(record.partition), "--to", str(record.offset + 1)]
+        tables = ["--tables", "keep"] if function.tables else []
+        return shlex.join(["sixfold", *app, "rewind", function.name, *position, *tables])
 
     def _estimate_earlier_ms(self, state: RetryState) -> int:
         """Returns how long a record has failed with earlier owners of its partition."""

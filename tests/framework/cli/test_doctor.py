@@ -171,6 +171,15 @@ def test_a_fault_is_found_without_a_running_system_and_nothing_is_changed(
     assert disks.contents(sixfold.data_dir) == before
 
 
+@pytest.mark.parametrize("provoke", [open_token, unfinished_restore, newer_version, damaged_log])
+def test_a_log_with_reports_is_not_opened_after_a_fault(sixfold: Sixfold, provoke: Callable[[Sixfold], None]) -> None:
+    sixfold.create_topics(bus.TopicSpec(name="system.processes", partitions=1))
+    provoke(sixfold)
+    before = disks.contents(sixfold.data_dir)
+    assert "not opened" in run_doctor(sixfold)["functions"]["note"]
+    assert disks.contents(sixfold.data_dir) == before
+
+
 def test_a_full_disk_is_found_and_one_that_is_nearly_full_gets_a_warning(sixfold: Sixfold) -> None:
     with disks.small(sixfold.data_dir, size="101m"):
         assert has_problem(run_doctor(sixfold)["disk"], "warning", "106 MB free", "free some space")

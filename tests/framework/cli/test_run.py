@@ -172,6 +172,8 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("accept", "order.placed", position["offset"])
     assert row["error_message"] == "an order below nothing"
+    assert row["key"] == json.loads(ORDER)["order_id"]
+    assert row["key"] in sixfold.run_ok("dlq", "list")
     assert sixfold.json("dlq", "list") == sixfold.json("dlq", "list", "accept") == [row], "also without an app"
     details = sixfold.json(*app, "dlq", "show", "accept", str(row["offset"]))
     assert details["event"]["data"]["amount_cents"] == -5
@@ -190,6 +192,24 @@ def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold,
     assert sixfold.json(*app, "dlq", "delete", "accept", "1") == {"function": "accept", "dropped": [1]}
     assert sixfold.json(*app, "dlq", "list") == []
     assert len(sixfold.json(*app, "dlq", "list", "--all")) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["status", "status accept", "doctor --port 0", "APP doctor --port 0 --deep"])
+def test_letters_and_lag_stay_visible_while_no_process_owns_the_log(
+    sixfold: Sixfold, app: list[str], command: str
+) -> None:
+    sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
+    with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=dead_letter.stored"):
+        pass
+    for _ in range(2):
+        sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
+    completed = sixfold.run(*command.replace("APP", " ".join(app)).split())
+    output = " ".join((completed.stdout + completed.stderr).split())
+    assert "accept is stopped; lag: 2" in output
+    assert "dead letters wait in accept.dlq: 1" in output
+    if command == "status accept":
+        assert sixfold.json("status", "accept")["lag"] == 2
 
 
 def build_dead_letter(record: bus.Record, function: str, topic: str) -> bus.NewRecord:
@@ -300,7 +320,7 @@ def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold,
     assert "only in orders:0:9 (it takes 9 bytes), which no longer has it" in second
     output = " ".join(sixfold.run_ok(*app, "dlq", "redrive", "accept", "--all").split())
     assert "letters sent back to accept: 1; 1 cannot be sent (1)" in output
-    assert "accept has not finished them yet" in output
+    assert "accept does not run" in output
     assert json.loads(sixfold.run_ok("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
     assert ' plain {"id":"o-1"}' in sixfold.run_ok("tail", "orders")
 

@@ -142,4 +142,5 @@ def test_status_shows_the_functions_of_a_foreground_run_until_their_process_is_k
 def test_status_creates_no_data_directory(sixfold: Sixfold) -> None:
     missing = sixfold.data_dir / "missing"
     assert "no system runs" in sixfold.run_failing("status", "--data-dir", str(missing), code=2)
+    assert "has run on this bus" in sixfold.run_failing("status", "total", "--data-dir", str(missing), code=2)
     assert not missing.exists()

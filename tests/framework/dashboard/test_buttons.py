@@ -126,7 +126,9 @@ def test_a_letters_buttons_take_that_letter_and_say_whether_it_returned(cloud: C
     discard(cloud)
     fail(cloud, "first", "second", "third")
     person.open(LETTERS)
-    assert "second is unreadable" in person.click("Redrive", "second is")
+    assert person.run("document.querySelector('td[data-label=Key]')?.textContent") in list_letters(cloud)
+    dialog = person.click("Redrive", "second is")
+    assert ("second is unreadable" in dialog, "key second" in dialog) == (True, True)
     discard(cloud, list_letters(cloud)["second"])
     assert NOTHING_DONE in person.confirm().text
     person.click("Discard", "third is")
@@ -143,6 +145,7 @@ def test_a_letters_buttons_take_that_letter_and_say_whether_it_returned(cloud: C
     publish(cloud, depot.Scanned(parcel="first", gate=2), depot.Scanned(parcel="fourth", gate=2))
     eventually_sync(lambda: len(depot.HANDLED) == 2, "the later events are handled")
     person.open(LETTERS)
+    assert not person.run("document.querySelector('#toast').textContent"), "an outcome stays on its page"
     person.click("Redrive listed (2)")
     outcome = person.confirm()
     assert (outcome.tone, "its key has the later event" in outcome.text) == ("bad", True)

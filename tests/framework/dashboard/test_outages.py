@@ -34,6 +34,9 @@ from sixfold import bus
 from sixfold.auth import credentials
 from sixfold.dashboard import tokens
 from sixfold.files import system_file
+from sixfold.gateway import function_problems
+from sixfold.gateway.function_status import FunctionStatus
+from sixfold.supervisor.control import ProcessStatus
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -352,6 +355,7 @@ def check_shown(system: System, outages: Sequence[Outage]) -> None:
             problem = outage.find(problems)
             assert outage.step in problem["fix"], problem
             assert problem["consequence"], problem
+            assert read != system.read_overview or "`" not in str(problem), problem
             assert 0 <= CLOCK.now() - problem["since_ms"] / 1000 < 400, problem
     text = system.run("status")
     assert [part for outage in outages for part in (outage.cause, outage.step) if part not in text] == []
@@ -404,6 +408,45 @@ def test_an_outage_is_shown_everywhere_until_its_next_step_is_taken(system: Syst
     else:
         assert [row["status"] for row in system.read_overview()[:2]] == ["no writes"] * 2, "processes come later"
     check_steps(system, outages)
+
+
+def test_the_steps_that_skip_an_event_and_start_a_function_run_as_written(tmp_path: Path) -> None:
+    sixfold = Sixfold(tmp_path / "data")
+    sixfold.app = Path(shutil.copy(troubled.__file__, tmp_path / "troubled_steps.py"))
+    topics = ("payments", "mails", "entries", "hooks", "visits")
+    sixfold.create_topics(*(bus.TopicSpec(name=name, partitions=1) for name in topics))
+    system = System(sixfold)
+
+    def wait_for_commands(cause: str) -> list[str]:
+        def find() -> list[Any]:
+            return [problem for problem in system.read_status() if re.search(cause, problem["description"])]
+
+        [problem] = eventually_sync(find, f"status has {cause}", every_s=1.0)
+        return re.findall("`(.+?)`", problem["fix"])
+
+    with run_detached(sixfold, "--app", str(sixfold.app), "--shared-process", "--only", "schema_registry"):
+        system.publish("entries", "abc")
+        system.publish("mails")
+        assert wait_for_commands("notify: the key") == [], "later offsets may be finished"
+        commands = wait_for_commands("book: the key 'a'")
+        assert len(commands) == 3
+        for command in commands:
+            system.run(command)
+        wait_for_commands("book: the key 'b' .* entries:0:1")
+        system.run("stop functions.shared")
+        system.publish("visits")
+        assert wait_for_commands("count is (stopped|stalled)") == ["sixfold start functions.shared"]
+        assert "sixfold start functions.shared" in str(
+            [row for row in system.read_doctor() if row["subject"] == "count"]
+        )
+
+
+def test_a_function_that_has_stalled_because_it_was_stopped_only_needs_a_start() -> None:
+    status = FunctionStatus(name="charge", status="stalled", lag=4, ended_at_ms=1)
+    process = ProcessStatus(name="functions.charge", state="stopped", functions=("charge",))
+    assert [problem.fix for problem in function_problems.find(status, 2, [process])] == [
+        "`sixfold start functions.charge`"
+    ]
 
 
 @pytest.mark.kafka

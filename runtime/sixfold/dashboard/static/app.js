@@ -187,6 +187,7 @@ function open() {
   if (!sessionStorage.token) return promptForKey();
   [form.hidden, paused, one("#toggle").ariaExpanded] = [true, false, "false"];
   dialog.close();
+  one("#toast:not(.busy)")?.replaceChildren();
   watch({ isNew: true });
 }
 
