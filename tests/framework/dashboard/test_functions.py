@@ -126,7 +126,8 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
             await publisher.publish(Sold(shop="north"), Booked(shop="north"))
             cause = "for function book, which has committed dashboard.sold:"
             await eventually(lambda: shows("overview", cause), "the overview names the cause", 60)
-            assert await shows("functions?name=total", f"stands still. It waits {cause}")
+            note = f"stands still. It waits {cause}"
+            await eventually(lambda: shows("functions?name=total", note), "its page has a cache of its own", 60)
 
 
 @pytest.mark.slow
