@@ -21,6 +21,7 @@ BUCKET = "backups"
 _PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sixfold" / "seaweedfs"
 _PROGRAM = _PREFIX / "bin" / "weed"
 _START_TIMEOUT_S = 120
+_UNSIGNED = "x-amz-content-sha256: UNSIGNED-PAYLOAD"
 
 
 def provide() -> str:
@@ -68,17 +69,21 @@ def run(
     arguments = [f"-{name}={value}" for name, value in options.items()]
     endpoint = f"http://{address}:{ports['s3.port']}"
 
-    def has_bucket() -> bool:
+    def send(method: str, path: str, *curl_options: str) -> bool:
         assert server.poll() is None, (directory / "log").read_text()
         signature = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", ":".join(credentials.values()))
-        request = ("--noproxy", "*", "--silent", "--fail", "--request", "PUT", f"{endpoint}/{BUCKET}")
+        request = ("--noproxy", "*", "--silent", "--fail", "--request", method, *curl_options, f"{endpoint}/{path}")
         return subprocess.run(command("curl", *signature, *request), capture_output=True).returncode == 0
 
     with (directory / "log").open("wb") as log:
         server_command = command(str(_PROGRAM), "server", *arguments)
         server = subprocess.Popen(server_command, cwd=directory, stdout=log, stderr=log, start_new_session=True)
     try:
-        eventually_sync(has_bucket, "SeaweedFS has created the bucket", _START_TIMEOUT_S, every_s=0.5)
+        eventually_sync(lambda: send("PUT", BUCKET), "SeaweedFS has created the bucket", _START_TIMEOUT_S, every_s=0.5)
+        # A new server needs up to 20 s to overwrite its first object. A client would repeat that request, and the
+        # attempts that it has given up would bring the object back after its deletion.
+        for method, content in (("PUT", "first"), ("PUT", "second"), ("DELETE", "")):
+            assert send(method, f"{BUCKET}/probe", "--data", content, "--header", _UNSIGNED), f"{method} has failed"
         yield {
             "AWS_ENDPOINT_URL": endpoint,
             "AWS_ENDPOINT_URL_S3": endpoint,  # a developer's own value would win
