@@ -27,6 +27,7 @@ from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import private_files
 from sixfold.process import Process
+from sixfold.supervisor import control
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.shared import debian
@@ -204,7 +205,9 @@ def test_a_restored_database_takes_its_sources_place_also_if_the_command_is_kill
             running.kill()
 
     def has_process(prefix: str) -> bool:
-        return any(process["name"].startswith(prefix) for process in sixfold.json("status")["processes"])
+        # `sixfold status` also checks the database, which takes longer than its endpoint is away.
+        status = asyncio.run(control.send_request(sixfold.data_dir, "status"))
+        return any(process.name.startswith(prefix) for process in status.processes)
 
     web = databases.up(sixfold, "web")
     web.run(
