@@ -232,7 +232,7 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     assert await shop.order() == ["one"] * PARTITIONS
     await wait_until_equal(shop.summarize, ("halted", status.problem))
     assert (await read_latest_reports(host.process))[shop.function][-1].tables == ["totals"]
-    [problem] = [problem async for problem in checks.check_functions(host.process)]
+    [problem] = [problem async for problem in checks.check_applications(host.process)]
     assert reason in problem.description
     printed = await asyncio.to_thread(Sixfold(host.process.data_dir).run_ok, "logs", shop.function)
     assert reason in printed
@@ -240,7 +240,7 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     await host.release(first)
     assert not (await host.wait_for(shop.function, lambda status: len(status.workers) == 1)).problem
     await wait_until_equal(shop.summarize, ("ok", ""))
-    assert not [problem async for problem in checks.check_functions(host.process)]
+    assert not [problem async for problem in checks.check_applications(host.process)]
 
     code = content_store.get_store(host.process.data_dir).directory / first.code.digest
     moved = code.rename(code.with_suffix(".lost"))
