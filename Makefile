@@ -81,7 +81,7 @@ test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see 
 
 test-core: $(TEST_STAMP) ## Only the core: events, workflows, the bare wheel and the tutorial
 	$(PYTEST) -m "(slow and core) or not (slow or core or kafka)" tests/project/release/test_core.py tests/system/test_tutorial.py \
-	  tests/framework/events tests/framework/workflows tests/framework/test_handler_types.py tests/framework/test_platform.py
+	  tests/framework/events tests/framework/workflows tests/framework/declaration/test_handler_types.py tests/framework/machine/test_platform.py
 
 test-workflows: $(TEST_STAMP) ## Only the quick tests of workflows, and their generated test (SEEDS=500)
 	$(PYTEST) -m "not slow and not kafka" tests/framework/workflows

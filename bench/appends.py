@@ -11,7 +11,7 @@ from bench.parts import measures
 from sixfold.bus import Bus
 from sixfold.catalog import Catalog, load_catalog
 from sixfold_functions.volume.capability import capability as volume
-from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
 from sixfold_functions.volume.writer.writer import VolumeWriter
 
 RECORD = b"r" * 300

@@ -18,7 +18,7 @@ from sixfold_functions.pipeline.build import isolation
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.build.shell import Shell
 from sixfold_functions.pipeline.model import BuildOptions
-from sixfold_functions.shared.sandbox import unavailable_reason
+from sixfold_functions.shared.programs.sandbox import unavailable_reason
 
 COMMANDS = 40
 Command = Callable[[tuple[str, ...]], Awaitable[object]]

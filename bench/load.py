@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from sixfold import Context, Event, clock, function, publisher
+from sixfold import Context, Event, function, publisher
 from sixfold.bus import NewRecord, TopicSpec
+from sixfold.machine import clock
 
 TOPIC = "bench.readings"
 PARTITIONS = 6

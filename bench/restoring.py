@@ -12,15 +12,15 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
-from sixfold_functions.shared import object_store
+from sixfold.machine import clock as clocks
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup.chain import OBJECT_BYTES_MAX, BackupBatch
 from sixfold_functions.volume.client import VolumeClient
-from sixfold_functions.volume.local_cluster import LocalCluster
-from sixfold_functions.volume.node_client import NodeUnavailableError
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes.node_client import NodeUnavailableError
 from sixfold_functions.volume.protocol.epoch import make_epoch
 
 GIGABYTE = 1_000_000_000

@@ -17,7 +17,7 @@ from sixfold import Context, function
 from sixfold.bus import Bus, open_bus
 from sixfold.process import Process
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 BATCH = 500
 TASKS = 32

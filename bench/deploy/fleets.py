@@ -20,10 +20,11 @@ from typing import Any
 
 from bench.deploy.system import Connection, System, memory_mb, running
 from bench.runtime.sides import SideError
-from sixfold.auth import credentials
-from sixfold_functions.deploy import model, owners, registration, signed_command
+from sixfold.network import credentials
+from sixfold_functions.deploy import model, owners
+from sixfold_functions.deploy.instances import registration, signed_command
 from sixfold_functions.deploy.revision import bundle
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 CALLERS = 32
 """Clients of the API, each with one deployment at a time."""

@@ -20,7 +20,7 @@ from bench.deploy.fleets import store_revision
 from bench.deploy.system import Connection, System, running
 from bench.runtime.sides import SideError
 from bench.volume.etcd import free_ports
-from sixfold_functions.deploy.traffic import haproxy
+from sixfold_functions.deploy.balancers import haproxy
 
 INSTANCES = 4
 CLIENTS = {"keep-alive": 14, "new": 6, "slow": 2}

@@ -17,7 +17,7 @@ from typing import Any
 
 from bench.runtime.sides import ROOT, SideError
 from bench.volume.etcd import free_ports
-from sixfold.auth import sigv4
+from sixfold.network import sigv4
 from sixfold.supervisor import control
 
 ENDED = ("Succeeded", "Failed", "Stopped")

@@ -34,7 +34,7 @@ from sixfold import Event
 from sixfold.bus import Bus, TopicPartition, open_bus, reader
 from sixfold.declaration import key_by
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 COUNTS = {"pairs": 2_000, "windows": 6_919, "joins": 1_000, "backfill": 5_000_000}
 APPS = {"pairs": "pairs", "windows": "windows", "joins": "joins", "backfill": "windows"}

@@ -14,8 +14,8 @@ import msgspec
 import uvloop
 
 from bench.event_time import app
-from sixfold import Event, origin, publisher
-from sixfold.bus import Bus, open_bus
+from sixfold import Event, publisher
+from sixfold.bus import Bus, open_bus, origin
 
 PUBLISHERS = 8
 REGIONS = [f"region-{number}" for number in range(6)]

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 
 from bench.git.sides import WAIT_S, Sixfold, WorkingCopy, create_working_copy
 from bench.load import percentile
-from sixfold_functions.deploy import signed_command
+from sixfold_functions.deploy.instances import signed_command
 
 TEAMS = 4
 """Each has a repository, an agent, and one push at a time."""

@@ -16,7 +16,7 @@ import httpx
 
 from bench.deploy.system import System
 from bench.runtime.sides import SideError
-from sixfold.auth import sigv4
+from sixfold.network import sigv4
 
 WAIT_S = 600.0
 """A build or a merge that takes longer is an error of the measurement."""

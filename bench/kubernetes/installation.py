@@ -27,11 +27,11 @@ from bench.runtime.sides import SideError
 from bench.serverless import ledger
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import EARLIEST
-from sixfold.devtools import release_controller
+from sixfold.generate import release_controller
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless import catalog, client
 from sixfold_functions.serverless.kubernetes.objects import DEPLOYMENT_LABEL
 from sixfold_functions.serverless.model import Release

@@ -25,7 +25,7 @@ from bench.mysql import history, migrations
 from bench.mysql.databases import WAIT_S, Database, Login, percentile
 from bench.mysql.history import ACCOUNTS, CENTS, Account, Tables, Transfer
 from bench.runtime.sides import SideError
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold.supervisor import control
 
 CLIENTS = 32

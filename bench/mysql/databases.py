@@ -25,7 +25,7 @@ from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.mysql import election, topics
 from sixfold_functions.mysql.cli import creation

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.runtime.sides import SideError
-from sixfold import platform
+from sixfold.machine import platform
 
 SYNC_S = ROUND_TRIP_S = 0.0007
 _PIDS = 1 << 22

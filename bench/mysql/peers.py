@@ -16,8 +16,8 @@ import pymysql
 
 from bench.mysql.databases import POLL_S, WAIT_S, Login, free_port
 from bench.runtime.sides import SideError, SideProcess, start_process
-from sixfold_functions.mysql import engine
-from sixfold_functions.shared import debian
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 
 SCHEMA = "bench"
 _PASSWORD = os.urandom(16).hex()

@@ -15,7 +15,7 @@ import time
 
 from bench.mysql import databases
 from bench.runtime.sides import SideError
-from sixfold import times
+from sixfold.machine import times
 
 ROUNDS = 5
 MEGABYTES = 1000

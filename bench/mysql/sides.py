@@ -16,8 +16,8 @@ import pymysql
 from bench.mysql import peers
 from bench.mysql.databases import POLL_S, WAIT_S, Database, Login, free_port
 from bench.runtime.sides import SideError, start_process
-from sixfold_functions.mysql import engine
-from sixfold_functions.shared import debian
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 
 _ENCRYPTED = {"innodb_encrypt_tables": "FORCE", "innodb_encrypt_log": "ON", "encrypt_binlog": "ON"}
 _SEMI_SYNC = {"Rpl_semi_sync_master_status": "ON", "Rpl_semi_sync_master_no_tx": "0"}

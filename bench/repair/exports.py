@@ -15,8 +15,8 @@ from tests.support import brokers
 
 from sixfold.bus import changelog_topics, has_changelogs, reader
 from sixfold.bus.base import Bus, Consumer, TopicPartition, TopicSpec
-from sixfold.clock import SystemClock
 from sixfold.declaration.functions import Function
+from sixfold.machine.clock import SystemClock
 from sixfold.operations.tables import exporting
 
 PARTITIONS = 3

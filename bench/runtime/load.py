@@ -16,10 +16,11 @@ from bench.runtime.job import KEYS, NOTE, Job
 from sixfold import Event
 from sixfold.bus import Bus, NewRecord, Record, TopicSpec
 from sixfold.bus.partitioner import select_partition
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.publisher import create_record
-from sixfold_events import avro, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 PARTITIONS = 12
 FILL = 10_000

@@ -13,7 +13,7 @@ from bench.runtime.sides import SideError
 from bench.scale.timing import Fill, Operation, open_page
 from sixfold.bus import open_bus, reader
 from sixfold.publisher import Publisher
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeploymentChanged, derive_deployment_id
 from sixfold_functions.deploy.client import History
 

@@ -13,7 +13,7 @@ from bench.git.sides import WAIT_S, Sixfold, create_working_copy
 from bench.scale.timing import Fill, Operation, open_page
 from sixfold.bus import open_bus, reader
 from sixfold.publisher import Publisher
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.pipeline import PipelineStatusChanged
 from sixfold_functions.pipeline.client import History
 from sixfold_functions.pipeline.model import Execution

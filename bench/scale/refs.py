@@ -10,9 +10,9 @@ from pathlib import Path
 from bench.git.sides import Sixfold, create_working_copy
 from bench.scale.timing import Fill, Operation, open_page
 from sixfold.bus import open_bus
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 
 NAME = "web"
 _PAGE_SIZE = 1000

@@ -13,8 +13,8 @@ from urllib.parse import urlencode
 from bench.git.sides import Sixfold
 from bench.runtime.sides import SideError
 from bench.scale.timing import Fill, Operation, open_page
-from sixfold.auth import sigv4
 from sixfold.bus import open_bus
+from sixfold.network import sigv4
 from sixfold.publisher import Publisher
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.shared.aws import gateway_client

@@ -16,8 +16,8 @@ from bench.deploy.system import System
 from bench.git.sides import Sixfold
 from bench.runtime.sides import SideError
 from bench.size import cpu_s
-from sixfold.auth import credentials
 from sixfold.dashboard import tokens
+from sixfold.network import credentials
 
 MEASURED_CPU_S = 1.0
 """An operation is repeated until it has taken this long. The kernel counts in steps of 10 ms."""

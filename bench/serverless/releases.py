@@ -31,8 +31,8 @@ from bench.serverless.ledger_checker import Pause
 from sixfold.bus import open_bus, reader
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.worker.dead_letters import DeadLetters, create_placeholder
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures.dead_letters import DeadLetters, create_placeholder
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged, ServerlessStatusChanged
 from sixfold_functions.serverless import client
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS

@@ -37,14 +37,14 @@ from tests.support import npm
 from bench.__main__ import ROOT
 from bench.soak import app
 from bench.soak.cluster import ADMIN, APPLICATION, Cluster
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
 from sixfold.bus.base import EARLIEST, Record
-from sixfold.devtools.kafka_acls import Grant
+from sixfold.generate.kafka_acls import Grant
+from sixfold.machine import clock as clocks
 from sixfold.schema_registry import announcements
-from sixfold.worker import dead_letters
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures import dead_letters
+from sixfold_events.records.type_registry import TypeRegistry
 
 KAFKA_LIBS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sixfold" / "kafka-4.3.1"
 TOPICS = [TopicSpec(name=cls.__event__.topic, partitions=6) for cls in (app.Order, app.Payment, app.Click)]

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import KafkaException, admin
 from tests.support import brokers
 
-from sixfold.devtools.kafka_acls import Grant
+from sixfold.generate.kafka_acls import Grant
 from sixfold_functions.deploy.traffic.service import find_programs
 
 NODES = (1, 2, 3)

@@ -13,9 +13,9 @@ import msgspec
 
 from bench.stateful import orders, work
 from bench.stateful.events import JOB, Auction, Bid
-from sixfold import Publisher, origin
-from sixfold.bus import Bus, open_bus
-from sixfold_events import avro
+from sixfold import Publisher
+from sixfold.bus import Bus, open_bus, origin
+from sixfold_events.formats import avro
 
 BATCH_EVENTS = 2_000
 

@@ -12,8 +12,9 @@ from typing import Annotated, Any
 
 import fastavro
 
-from sixfold_events import Event, Field, avro
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import Event, Field
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 
 READS = 2_000
 ROUNDS = 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 PACKAGES: dict[str, tuple[str, ...]] = {
     "etcd": ("etcd-server", "nghttp2-client"),

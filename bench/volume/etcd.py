@@ -22,7 +22,7 @@ from bench.runtime import environments
 from bench.runtime.sides import SideError, start_process
 from bench.volume import debian_peers, pins, rates
 from bench.volume.load import RECORD
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 MEMBERS = 3
 START_S = 30.0

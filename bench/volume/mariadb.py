@@ -19,7 +19,7 @@ from bench.runtime import environments
 from bench.runtime.sides import SideError, start_process
 from bench.volume import debian_peers, pins, rates
 from bench.volume.load import RECORD
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 START_S = 60.0
 SETTINGS = (

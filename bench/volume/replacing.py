@@ -20,7 +20,7 @@ from bench.volume.volumes import Volume, volume, volume_name
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter
-from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
 
 RESULTS = ("replace_1gb_s",)
 GIGABYTE = 1_000_000_000

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from bench.runtime.environments import InstallError
 from bench.runtime.sides import SideError
-from sixfold_functions.shared.debian import PackageError
+from sixfold_functions.shared.programs.debian import PackageError
 
 FAILED = "failed"
 """Starts the reason for a result that ought to be there."""

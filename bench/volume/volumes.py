@@ -20,7 +20,7 @@ from sixfold.bus import Bus
 from sixfold.catalog import load_catalog
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import VolumeClient
-from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
 from sixfold_functions.volume.protocol import placement
 
 REDO_BYTES = 64 * 1024 * 1024

@@ -23,7 +23,7 @@ from sixfold import App, Event
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.publisher import Publisher
 from sixfold.workflows.functions import build_functions
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 START_S = 60.0
 SILENCE_S = 90.0

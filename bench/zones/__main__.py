@@ -25,7 +25,7 @@ from bench.zones import clients
 from bench.zones.cloud import Cloud, Developer
 from bench.zones.faults import Trial, log
 from bench.zones.installation import Installation
-from sixfold_functions.mysql import engine
+from sixfold_functions.mysql.engine import engine
 
 LIMITS = {
     "lost": 0,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.backup import journal, restore, settings
 from sixfold_functions.shared.root_key import root_key
 

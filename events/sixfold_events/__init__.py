@@ -1,7 +1,6 @@
 """Event types of Sixfold with their Avro schemas and samples. Imports no other Sixfold package."""
 
-from sixfold_events.errors import DecodeError
-from sixfold_events.event import (
+from sixfold_events.classes.event import (
     AnyEvent,
     Declaration,
     EncryptedValue,
@@ -12,6 +11,7 @@ from sixfold_events.event import (
     is_event,
     is_event_class,
 )
+from sixfold_events.errors import DecodeError
 from sixfold_events.model_events import event_type
 
 __all__ = [

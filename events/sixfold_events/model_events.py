@@ -9,9 +9,10 @@ from typing import Any, Literal
 
 from msgspec import UNSET, UnsetType
 
-from sixfold_events import avro, json_format, models
-from sixfold_events.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
-from sixfold_events.options import reject_unknown
+from sixfold_events.classes import models
+from sixfold_events.classes.event import EventDefinitionError, Format, Key, TopicOptions, build_declaration
+from sixfold_events.classes.options import reject_unknown
+from sixfold_events.formats import avro, json_format
 
 
 @reject_unknown(EventDefinitionError)

@@ -17,9 +17,9 @@ from examples.demo.context import APP, Demo, SkipError
 from examples.demo.steps import STEPS, Step
 from examples.demo.system import CLOCK, Shell, StepError
 
-from sixfold import platform
 from sixfold.cli import base, main, output
 from sixfold.errors import SixfoldError
+from sixfold.machine import platform
 
 app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)
 

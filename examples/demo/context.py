@@ -19,7 +19,7 @@ from examples.demo.system import CLOCK, Shell, StepError, deadline
 from sixfold.bus import TopicPartition, open_bus
 from sixfold.cli import output
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.pipeline import PipelineProgressed
 from sixfold_functions.git.storage import command as git_command
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from sixfold.errors import SixfoldError
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 
 class Program(NamedTuple):
@@ -38,7 +38,7 @@ def _haproxy() -> debian.Programs:
 
 
 def _mariadb() -> debian.Programs:
-    from sixfold_functions.mysql import engine
+    from sixfold_functions.mysql.engine import engine
 
     return engine.find_programs()
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold_functions.deploy import local_processes
+from sixfold.machine import clock as clocks
+from sixfold_functions.deploy.instances import local_processes
 
 CLOCK = clocks.SystemClock()
 TIMEOUT_S = 120.0

@@ -1,6 +1,6 @@
 """Sixfold: an event-driven function framework on Kafka.
 
-Each public name is imported at first use, so that small programs can import a single module such as `sixfold.auth.sigv4`.
+Each public name is imported at first use, so that small programs can import a single module such as `sixfold.network.sigv4`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal
 
-from sixfold import errors, platform
+from sixfold import errors
+from sixfold.machine import platform
 from sixfold.services import Service
 
 GROUP = "sixfold.capabilities"
@@ -152,7 +153,7 @@ class Capability:
     routes: str | None = None
     """`module:attribute` of `def routes(gateway: sixfold.gateway.Gateway) -> Sequence[sixfold.gateway.Route]`."""
     aws_protocols: str | None = None
-    """`module:attribute` of a class that implements `sixfold.gateway.aws.protocols.Protocols`. Each gateway uses it, for
+    """`module:attribute` of a class that implements `sixfold.gateway.aws_protocols.Protocols`. Each gateway uses it, for
     the AWS services of all capabilities."""
     commands: str | None = None
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
@@ -198,7 +199,7 @@ class Capability:
     garbage: str | None = None
     """`module:attribute` of `async def find_garbage(collection: Collection) -> Garbage`, which says what the capability
     no longer needs. It changes nothing, and raises an error if it is not sure. The types are those of
-    `sixfold_functions.shared.garbage_collection`."""
+    `sixfold_functions.shared.stores.garbage_collection`."""
     garbage_collector: str | None = None
     """`module:attribute` of `async def run(process: Process, capabilities: Sequence[Capability]) -> None`, which deletes
     the `garbage` of all capabilities until it is cancelled. A gateway runs it if one of its capabilities has garbage."""

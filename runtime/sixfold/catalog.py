@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 import sixfold_events
-from sixfold import extras, topics
+from sixfold import topics
 from sixfold.bus import own_events
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.capability import (
@@ -26,11 +26,12 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction, Function, FunctionGroup
 from sixfold.errors import UnknownNameError, ambiguous_type_error, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
+from sixfold.machine import extras
 from sixfold.services import Service
 from sixfold.topics import checks as topic_checks
 from sixfold_events import Event, is_event_class
-from sixfold_events.event import get_encrypted_fields
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.classes.event import get_encrypted_fields
+from sixfold_events.records.type_registry import TypeRegistry
 
 SCHEMAS = own_events.SCHEMAS
 SAMPLES = Path(sixfold_events.__file__).parent / "samples"

@@ -21,9 +21,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
-from sixfold import times
 from sixfold.files import private_files, state_file
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 
 DAY_MS = 24 * 3_600_000
 TOLERANCE_MS = 1000

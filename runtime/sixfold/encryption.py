@@ -19,11 +19,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from sixfold import capability, errors, extras
+from sixfold import capability, errors
 from sixfold.declaration import filters
-from sixfold_events import EncryptedValue, Event, Field, json_format, models
+from sixfold.machine import extras
+from sixfold_events import EncryptedValue, Event, Field
+from sixfold_events.classes import models
+from sixfold_events.classes.event import get_encrypted_fields
 from sixfold_events.errors import EventDataError
-from sixfold_events.event import get_encrypted_fields
+from sixfold_events.formats import json_format
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from sixfold import errors
 from sixfold.bus.base import Record
-from sixfold_events import DecodeError, cloudevents
+from sixfold_events import DecodeError
+from sixfold_events.records import cloudevents
 
 BAD_KEYS_MAX = 100
 """So many records in a row with a missing or wrong key stop a function, because its code is then the likely cause."""
@@ -48,7 +49,7 @@ class Skip(NamedTuple):
 FILTERED = Skip(SkipReason.FILTER)
 DUPLICATE = Skip(SkipReason.DUPLICATE)
 DELETION = Skip(SkipReason.TOMBSTONE)
-"""A worker leaves it out only if it has no output to forward it to; see `worker/deletions.py`."""
+"""A worker leaves it out only if it has no output to forward it to; see `worker/processing/deletions.py`."""
 
 
 class ConflictError(errors.PermanentError):

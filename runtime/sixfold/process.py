@@ -18,7 +18,6 @@ from typing import Any, Protocol, overload
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, Cleanup, TopicPartition, TopicSpec
 from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
@@ -28,9 +27,10 @@ from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.topology import Topology
 from sixfold.errors import SixfoldError
+from sixfold.machine import clock as clocks
 from sixfold.telemetry import tracing
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 _GC_THRESHOLDS = (10_000, 20, 50)
 _BACKLOG_GC_THRESHOLDS = (40_000, 5, 50)

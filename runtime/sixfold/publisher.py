@@ -11,17 +11,20 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold import origin as origins
 from sixfold.bus import binding
+from sixfold.bus import origin as origins
 from sixfold.bus.base import Bus, NewRecord, Position, Record, TopicSpec
 from sixfold.bus.partitioner import NULL_KEY_PARTITION
+from sixfold.machine import clock as clocks
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
-from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, plain, plain_encoding, unset_fields
+from sixfold_events import Event, Tombstone
+from sixfold_events.classes import unset_fields
+from sixfold_events.classes.event import EVENT_CLASS_HINT, NULL_KEY_NAME, EventDefinitionError, format_key, is_event
 from sixfold_events.errors import EventDataError
-from sixfold_events.event import EVENT_CLASS_HINT, NULL_KEY_NAME, EventDefinitionError, format_key, is_event
+from sixfold_events.formats import avro, embedded_schema
+from sixfold_events.records import cloudevents, plain, plain_encoding
 
 if TYPE_CHECKING:
     from sixfold import encryption

@@ -8,14 +8,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold import bus, capability, errors, extras
+from sixfold import bus, capability, errors
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import system_file
+from sixfold.machine import extras
 from sixfold.process import Process
-from sixfold_events import Event, EventDefinitionError, avro, unset_fields
-from sixfold_events.event import Format
+from sixfold_events import Event, EventDefinitionError
+from sixfold_events.classes import unset_fields
+from sixfold_events.classes.event import Format
+from sixfold_events.formats import avro
 
 STORED_MODULE = "<stored>"
 """The `__module__` of rebuilt classes. With that of a package of Sixfold, they would count as Sixfold's own."""

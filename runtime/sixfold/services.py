@@ -11,12 +11,12 @@ from sixfold import errors
 from sixfold.bus import validation
 from sixfold.declaration import handler_types
 from sixfold_events import AnyEvent, is_event_class
-from sixfold_events.options import reject_unknown
+from sixfold_events.classes.options import reject_unknown
 
 if TYPE_CHECKING:
     from sixfold.bus.base import Bus
     from sixfold.process import Process
-    from sixfold_events.type_registry import TypeRegistry
+    from sixfold_events.records.type_registry import TypeRegistry
 
 Options = Mapping[str, str]
 """The command-line options of one process: `{"node": "a1"}` for `--node a1`."""

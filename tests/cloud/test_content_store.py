@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 BIG = bytes(range(256)) * 4096  # 1 MiB: several chunks
 OWNER = content_store.Owner("repository", "1")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.conftest import missing
 
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 
 def test_programs_come_from_the_unpacked_packages_first(tmp_path: Path) -> None:

@@ -17,10 +17,10 @@ from starlette.types import Receive, Scope, Send
 from tests.cloud.kms.local_system import System, run_kms
 from tests.support import buses, servers
 
-from sixfold import zones
-from sixfold.gateway_client import OperatorSignature
-from sixfold_functions.shared.forwarding import AcceptForwarded
+from sixfold.network import zones
+from sixfold.network.gateway_client import OperatorSignature
 from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.zones.forwarding import AcceptForwarded
 
 pytestmark = pytest.mark.slow
 CLIENT_ADDRESS = "127.0.0.7"

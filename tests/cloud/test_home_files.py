@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from tests.support import commandline
 
-from sixfold import zones
 from sixfold.catalog import load_catalog
+from sixfold.network import zones
 from sixfold.testing import ManualClock
-from sixfold_functions.shared import home_files, home_zone
+from sixfold_functions.shared.zones import home_files, home_zone
 
 
 @pytest.fixture

@@ -31,8 +31,8 @@ from tests.framework.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
 import sixfold_functions
-from sixfold.auth import credentials
 from sixfold.gateway.aws import account
+from sixfold.network import credentials
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.capability import capability as pipeline_capability
 from sixfold_functions.shared.aws.operation import LocalOperation

@@ -13,12 +13,12 @@ from tests.support.waiting import wait_until_equal
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, TemporaryError, function
 from sixfold.bus import Bus, NewRecord, TopicSpec
 from sixfold.bus.base import Header
-from sixfold.clock import Clock, SystemClock
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine.clock import Clock, SystemClock
 from sixfold.process import Process
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker import runner
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 
 class Order(Event, topic="shop.orders", key="number"):

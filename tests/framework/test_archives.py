@@ -22,7 +22,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.examples import examples
 
-from sixfold_functions.shared import archive
+from sixfold_functions.shared.stores import archive
 
 PARTS = st.sampled_from(
     ["a", "b", "A", ".", "é", "日本", " ", "-x", "a\\b", "x" * 101, "y" * 255, "z" * 256, "...", "PK"]

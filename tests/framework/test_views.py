@@ -10,15 +10,15 @@ import structlog
 from tests.support import naming
 
 from sixfold import App, Context, Event, function
-from sixfold import clock as clocks
 from sixfold.bus import Bus, NewRecord, TopicPartition, TopicSpec, reader
 from sixfold.bus.base import Cleanup
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.schema_registry import announcements
 from sixfold.testing import Harness
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeployCatalogChanged
 
 TOPIC = TopicSpec(name="views.prices", partitions=1)

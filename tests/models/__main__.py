@@ -17,7 +17,7 @@ import structlog
 from tests.models import runner
 from tests.support import brokers
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 FAILURES_SHOWN = 3
 

@@ -25,11 +25,11 @@ from tests.models.worker_mutations import SILENT_SKIPS
 from tests.support.letters import read_counts
 
 from sixfold import ALL, Context, EffectivelyOnce, Event, ExactlyOnce, TableSpec, Tumbling, errors, function
-from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import MURMUR2, PARTITIONERS
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
 from sixfold.publisher import create_record
 from sixfold.testing import Harness
 

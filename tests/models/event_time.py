@@ -24,18 +24,18 @@ from tests.support import buses, naming
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.wrapped import WrappedConsumer
 
-from sixfold import clock as clocks
-from sixfold import origin, publisher
-from sixfold.bus import open_bus
+from sixfold import publisher
+from sixfold.bus import open_bus, origin
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, TopicSpec
-from sixfold.clock import BootTime
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.machine import clock as clocks
+from sixfold.machine.clock import BootTime
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.testing.faults import InjectedCrashError
 from sixfold.worker import runner
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 
 TICK_S = 0.02
 """Time of the event loop for each millisecond of the history."""

@@ -12,11 +12,12 @@ from typing import Any
 from tests.models import event_time_history as history
 from tests.models.event_time_history import Call, Kind, Options, Outcome, Payload
 
-from sixfold import ALL, Context, Event, TableSpec, TemporaryError, TimeOrder, Tumbling, function, origin
+from sixfold import ALL, Context, Event, TableSpec, TemporaryError, TimeOrder, Tumbling, function
+from sixfold.bus import origin
 from sixfold.bus.base import NewRecord
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 TOPICS = ("sales", "cleaned", "rates", "regional", "reminders", "totals", "grand")
 HANDLER_S_MAX = 0.1

@@ -36,17 +36,18 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import SEEN_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.declaration.window_specs import ClosedWindow, Spec
-from sixfold.devtools import recording
 from sixfold.operations import grow
+from sixfold.operations.replay import recording
 from sixfold.operations.tables import snapshot, splitting, writer
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.state import queries, rows, timers, windows
 from sixfold.testing import Faults, simulation
 from sixfold.testing.faults import Chaos
-from sixfold.worker import pause, runner
-from sixfold.worker.settings import WorkerSettings
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker import runner
+from sixfold.worker.control import pause
+from sixfold.worker.control.settings import WorkerSettings
+from sixfold_events.records.type_registry import TypeRegistry
 
 OLD_PARTITIONS = 3
 PARTITIONS = 12

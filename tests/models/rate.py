@@ -21,14 +21,15 @@ from unittest import mock
 from tests.support.wrapped import WrappedBus
 
 from sixfold import Context, Event, function, publisher
-from sixfold import clock as clocks
 from sixfold.bus import Bus, BusUnavailableError, NewRecord, Position, TopicSpec
 from sixfold.declaration import rates
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.testing import simulation
-from sixfold.worker import rate_schedule, runner
-from sixfold.worker.settings import DEFAULT
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker import runner
+from sixfold.worker.calls import rate_schedule
+from sixfold.worker.control.settings import DEFAULT
+from sixfold_events.records.type_registry import TypeRegistry
 
 TOLERANCE_S = 0.5
 """From docs/guides/rate-limits.md. The round trip of a claim is added."""

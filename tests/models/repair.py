@@ -26,18 +26,18 @@ from tests.support import naming
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import CLOCK, DEADLINE_S, eventually
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import recording
-from sixfold.devtools.repair import corrections, outputs, session
+from sixfold.machine import clock as clocks
+from sixfold.operations.repair import corrections, outputs, session
+from sixfold.operations.replay import recording
 from sixfold.operations.tables import exporting, writer
 from sixfold.testing import Faults, Harness, simulation
-from sixfold.worker import pause
-from sixfold.worker.dead_letters import DeadLetters
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control import pause
+from sixfold.worker.control.settings import WorkerSettings
+from sixfold.worker.failures.dead_letters import DeadLetters
 
 GAPS_S = (0.002, 0.002, 0.05, 0.6)
 """Between two events."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Self, cast
 
 from sixfold.bus.base import Consumer
-from sixfold.devtools.repair.outputs import get_id
+from sixfold.operations.repair.outputs import get_id
 from sixfold.testing import Harness
 
 

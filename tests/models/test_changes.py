@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-from sixfold.worker import progress
+from sixfold.worker.takeover import progress
 
 FIRST_FAILURES = {
     "frontier-not-converted": 7,

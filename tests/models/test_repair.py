@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-from sixfold.devtools.repair import session
+from sixfold.operations.repair import session
 
 pytestmark = pytest.mark.integrity
 

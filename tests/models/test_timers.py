@@ -16,9 +16,9 @@ from tests.support.waiting import eventually
 from tests.support.wall_clock import create_clock
 
 from sixfold import Context, Retry, TemporaryError, function
-from sixfold import clock as clocks
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import BusUnavailableError, Rows
+from sixfold.machine import clock as clocks
 from sixfold.state import timer_store, timers
 from sixfold.state.row_cache import Tables
 from sixfold.state.timer_store import TimerStore

@@ -23,13 +23,13 @@ from tests.cloud.kms.test_import_material import wrap_material
 from tests.support.examples import seeds
 
 from sixfold import Context, function
-from sixfold import clock as clocks
 from sixfold.bus import Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.cli import doctor
 from sixfold.clock_guard import ClockGuard
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.testing import Harness, ManualClock, simulation
@@ -42,8 +42,9 @@ from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX, StateD
 from sixfold_functions.deploy.client import History
 from sixfold_functions.iam import topics as iam_topics
 from sixfold_functions.iam.sts.service import TokenReplayCache
-from sixfold_functions.kms import engine as engines
-from sixfold_functions.kms import key_store, signed_requests
+from sixfold_functions.kms.keys import key_store
+from sixfold_functions.kms.serve import engine as engines
+from sixfold_functions.kms.serve import signed_requests
 from sixfold_functions.shared.root_key.vault import Vault
 
 HOUR_S = 3600

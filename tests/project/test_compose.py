@@ -14,8 +14,8 @@ from tests.support import commandline
 from sixfold import catalog
 from sixfold.cli import run
 from sixfold.gateway.host_names import HostNames
+from sixfold.network.tls import settings as tls_settings
 from sixfold.testing.containers import KAFKA_IMAGE
-from sixfold.tls import settings as tls_settings
 from sixfold_functions.volume.protocol import placement
 
 TEXT = (Path(__file__).parents[2] / "compose.yaml").read_text()

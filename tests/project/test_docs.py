@@ -19,8 +19,9 @@ from tests.support.pages import ROOT, Page
 
 from sixfold import capability
 from sixfold.catalog import SCHEMAS, load_catalog, load_events
-from sixfold.devtools.samples import build_sample
-from sixfold_events import Event, avro, compatibility, json_format
+from sixfold.operations.replay.samples import build_sample
+from sixfold_events import Event
+from sixfold_events.formats import avro, compatibility, json_format
 from sixfold_functions.deploy.revision import appspec
 
 CLASSES = sorted(load_catalog().registry.classes.values(), key=lambda cls: cls.__event__.type)

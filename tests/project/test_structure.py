@@ -105,15 +105,15 @@ def test_no_command_writes_a_catalog() -> None:
         # Evaluates a policy: the decision, trust policies, key policies, a detail of the simulation, and a rename.
         (
             r"\bevaluate\(\s*\[",
-            "iam/api/policies iam/authorization iam/sts/assume_role kms/authorization kms/operations/keys shared/policy/denies",
+            "iam/api/policies iam/authorization iam/sts/assume_role kms/access/authorization kms/operations/keys shared/policy/denies",
         ),
         # Calls `authorize` directly. Each of these audits its denials. All other code uses `ApiCall`.
         (
             r"\b(iam|identity)\.authorize\b|\bauthorization\.authorize(,|\(\s*request\.caller)",
-            "iam/api/instance_profiles iam/api/service iam/api_call iam/sts/assume_role kms/engine",
+            "iam/api/instance_profiles iam/api/service iam/api_call iam/sts/assume_role kms/serve/engine",
         ),
         # Tells the gateway that a call is allowed.
-        (r"\breport_allowed\(", "iam/authorization iam/sts/assume_role kms/authorization"),
+        (r"\breport_allowed\(", "iam/authorization iam/sts/assume_role kms/access/authorization"),
     ],
 )
 def test_permissions_are_decided_in_one_place(pattern: str, modules: str) -> None:
@@ -159,7 +159,7 @@ PLATFORM_EXCEPTIONS = {
         "socket.SOCK_SEQPACKET",
     },
     # Paths inside a sandbox, in the arguments of bubblewrap and of the shell.
-    "functions/sixfold_functions/shared/sandbox.py": {"/proc"},
+    "functions/sixfold_functions/shared/programs/sandbox.py": {"/proc"},
     "functions/sixfold_functions/pipeline/build/shell.py": {"/proc"},
 }
 
@@ -182,13 +182,13 @@ def test_platform_specific_calls_are_in_one_module() -> None:
     for path in SOURCES:
         name = str(path.relative_to(ROOT))
         source = path.read_text()
-        if not name.startswith(("events/", "runtime/", "functions/")) or name == "runtime/sixfold/platform.py":
+        if not name.startswith(("events/", "runtime/", "functions/")) or name == "runtime/sixfold/machine/platform.py":
             continue
         if not PLATFORM_SPECIFIC.search(source) and not re.search(r"from (os|signal|socket|fcntl|sys) import", source):
             continue  # parsing all modules takes seconds
         if names := set(PLATFORM_SPECIFIC.findall(code_without_comments(source))):
             uses[name] = names
-    assert uses == PLATFORM_EXCEPTIONS, "call a function of sixfold.platform instead"
+    assert uses == PLATFORM_EXCEPTIONS, "call a function of sixfold.machine.platform instead"
 
 
 def test_a_plain_install_reads_records_of_every_codec() -> None:

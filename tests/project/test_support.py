@@ -17,7 +17,7 @@ from sixfold.testing import simulation
 TESTS = Path(__file__).parents[1]
 GUARD_S_MIN = 5
 """A shorter timeout is expected to expire. A longer one guards against a hang."""
-VIRTUAL_TIME = ("models/", "framework/workflows/", "framework/test_simulation.py", "support/travel_app.py")
+VIRTUAL_TIME = ("models/", "framework/workflows/", "framework/testing/test_simulation.py", "support/travel_app.py")
 """Simulations, and workflows whose timeouts are the subject of a test."""
 REAL_TIME = ("models/delivery/", "models/faults/", "models/fuzz/", "models/mysql/", "models/retries/")
 """The simulations that use the real clock. No exemption applies to them."""

@@ -6,9 +6,9 @@ import dataclasses
 from pathlib import Path
 from typing import cast
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.clock_guard import ClockGuard
+from sixfold.machine import clock as clocks
 from sixfold.testing import simulation
 
 SESSION_S = 6.0

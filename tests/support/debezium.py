@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from sixfold.bus import NewRecord
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 _RECORDING = json.loads(Path(__file__).with_name("debezium-postgres.json").read_text())
 CASES: dict[str, Any] = {case["name"]: case for case in _RECORDING["cases"]}

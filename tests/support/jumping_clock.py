@@ -1,6 +1,6 @@
 """A clock on which deadlines pass without waiting, for tests with real brokers."""
 
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 
 
 class JumpingClock(SystemClock):

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from tests.support import buses
 
-from sixfold import clock as clocks
 from sixfold.bus.base import UnknownTopicError
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.machine import clock as clocks
 
 
 class Names:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError
+from sixfold_functions.shared.stores.object_store import ObjectInfo, ObjectMissingError
 
 
 class MemoryStore:

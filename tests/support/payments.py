@@ -18,7 +18,7 @@ from tests.support import waiting
 from sixfold.bus import Bus, NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.process import Process
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 SOURCE = """
 import typing

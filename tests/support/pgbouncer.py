@@ -12,7 +12,7 @@ from tests.support import postgresql
 from tests.support.waiting import eventually_sync
 
 from sixfold_functions.mysql.cli import creation
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 # With few connections that take turns, a client's next transaction usually gets another one.
 _CONFIGURATION = """

@@ -14,7 +14,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold_functions.mysql.cli import creation
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 USER = "postgres"
 AS_USER = ("unshare", "--map-user=1", "--map-group=1") if os.geteuid() == 0 else ()

@@ -7,7 +7,7 @@ import os
 import shlex
 from pathlib import Path
 
-from sixfold_functions.shared import debian, sandbox
+from sixfold_functions.shared.programs import debian, sandbox
 
 PACKAGES = {
     "bwrap": "bubblewrap",

@@ -7,13 +7,12 @@ from typing import Any
 
 from tests.support import waiting
 
-from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, NewRecord, Record, State, TopicPartition, TopicSpec
-from sixfold.bus.kafka import positions
+from sixfold.bus.kafka import changelog, positions
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.client.settings import KafkaSettings
-from sixfold.bus.kafka.state import changelog
+from sixfold.machine import clock as clocks
 
 
 async def create_topic(bus: Bus, name: str, partitions: int = 1, **settings: Any) -> str:

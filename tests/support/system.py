@@ -19,8 +19,6 @@ from starlette.types import ASGIApp
 from tests.support import servers
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold.auth import credentials
 from sixfold.bus import embedded
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.bus.embedded.bus import EmbeddedBus
@@ -32,11 +30,13 @@ from sixfold.declaration.topology import Topology
 from sixfold.files import private_files
 from sixfold.gateway import server
 from sixfold.gateway.app import create_app
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.supervisor import listener, startup
 from sixfold.testing import simulation
-from sixfold.tls import settings as tls_settings
 from sixfold.worker import runner
 
 BATCH_WINDOW_S = 0.2

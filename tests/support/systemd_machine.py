@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.conftest import missing
 from tests.support.waiting import eventually_sync
 
-from sixfold import platform
+from sixfold.machine import platform
 
 _SYSTEMD = Path("/lib/systemd/systemd")
 _TARGETS = ("sysinit", "basic", "multi-user", "shutdown")

@@ -16,7 +16,7 @@ from pathlib import Path
 from unittest import mock
 
 from sixfold.files.lock import FileLock
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 RELEASE = "trixie"
 PACKAGES = ("mariadb-server", "mariadb-client", "mariadb-backup", "patchelf")

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 ROOT = Path(__file__).parents[2]
 _CLONE_NEWNS = 0x20000

@@ -12,8 +12,8 @@ from typing import Any, overload
 
 from tests.support.timeouts import TIMEOUT_FACTOR
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold.testing import Harness, simulation
 from sixfold_events import Event
 

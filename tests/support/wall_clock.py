@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.testing import ManualClock
 
 

@@ -21,17 +21,17 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import clock as clocks
 from sixfold.bus import Bus, NewRecord, TopicSpec, open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import system_file
-from sixfold.gateway_client import OperatorSignature
+from sixfold.machine import clock as clocks
+from sixfold.network.gateway_client import OperatorSignature
 from sixfold_functions.backup import settings
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms.client import KmsClient
-from sixfold_functions.shared import content_store
 from sixfold_functions.shared.root_key import root_key, unseal_secrets
+from sixfold_functions.shared.stores import content_store
 from sixfold_functions.volume.client import VolumeClient
 
 OWNER = content_store.Owner("test", "1")

@@ -364,7 +364,7 @@ sixfold git create web && sixfold git setup . --remote web && git push --quiet s
 
 async def test_a_pushed_build_runs_in_a_sandbox_where_no_secret_is(stack: Stack) -> None:
     """In a container of its own, with bubblewrap in it. After the test above, it shows that the home zone continues."""
-    probe = "from sixfold_functions.shared import sandbox; print(sandbox.unavailable_reason())"
+    probe = "from sixfold_functions.shared.programs import sandbox; print(sandbox.unavailable_reason())"
     assert stack.run("builds", "python3", "-c", probe).strip() == ""
     assert not stack.run("builds", "sh", "-c", "ls /data/credentials /data/kms /data/zones/* 2>/dev/null; true")
     stack.run("functions-a", "sh", "-c", PUSH)

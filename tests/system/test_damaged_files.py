@@ -20,19 +20,19 @@ from tests.support.waiting import CLOCK, eventually
 
 from sixfold import bus as buses
 from sixfold import errors
-from sixfold.auth import credentials
 from sixfold.bus import changes, embedded
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.catalog import load_catalog
 from sixfold.cli import doctor
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold.supervisor import formats
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.iam import development_issuer
-from sixfold_functions.shared import content_store
+from sixfold_functions.iam.tokens import development_issuer
 from sixfold_functions.shared.root_key import checks as root_key_checks
 from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.stores import content_store
 
 LOG = "bus/log.sqlite"
 LOG_FLIPS = 40

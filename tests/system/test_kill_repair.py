@@ -16,7 +16,7 @@ from tests.support.waiting import CLOCK, deliver, eventually
 from sixfold import errors
 from sixfold.operations.tables import exporting
 from sixfold.testing import Harness
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 
 pytestmark = [pytest.mark.integrity, pytest.mark.slow]
 

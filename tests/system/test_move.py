@@ -18,7 +18,7 @@ from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, offset_metadata, open_bus
 from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.embedded import Settings, storage
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 from sixfold_functions.backup import migration, move
 
 UNUSED_URL = "kafka://127.0.0.1:1"

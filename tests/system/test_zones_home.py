@@ -20,7 +20,7 @@ from tests.support import seaweedfs
 from tests.support.waiting import eventually_sync
 from tests.support.zones import Machine, Zones, run_zones
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.volume.client import list_backup_urls
 

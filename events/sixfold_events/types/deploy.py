@@ -14,7 +14,7 @@ import hashlib
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, DeploymentGroupId, InstanceId
 
 # Parts of several events.

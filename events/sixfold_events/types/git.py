@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, RepositoryId
 
 NO_COMMIT = "0" * 40

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 
 
 class KeyRequested(Event, topic="kms.requests", key="partition_key"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 from sixfold_events.unique_ids import NO_REPOSITORY, PipelineId, RepositoryId
 
 REQUESTS = "pipeline.requests"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 
 
 class ServerlessCatalogChanged(Event, topic="serverless.catalog", key="entry"):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 
 # Membership: the storage nodes of a volume, and requests to replace one.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold_events.event import Event
+from sixfold_events.classes.event import Event
 
 
 class ZoneReported(Event, topic="system.zones", key="zone"):

@@ -12,7 +12,7 @@ import httpx
 from examples.demo.context import ROOT, Demo, SkipError
 from examples.demo.system import CLOCK, StepError, deadline
 
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 SERVICE = ROOT / "examples" / "05-web-service"
 INSTANCES = ("i-1", "i-2", "i-3")

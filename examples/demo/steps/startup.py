@@ -10,9 +10,9 @@ import shutil
 from examples.demo.context import APP, Demo, SkipError
 from examples.demo.system import deadline, short_path
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold.supervisor import control
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 _NEEDS_LINUX = "the services need Linux; use a container or a virtual machine (docs/operations/install.md)"
 

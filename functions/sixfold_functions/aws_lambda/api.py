@@ -15,13 +15,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sixfold import clock as clocks
 from sixfold.aws_lambda import invoke
 from sixfold.aws_lambda.execution_environment import VERSION
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import Gateway, InvocationTarget
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested

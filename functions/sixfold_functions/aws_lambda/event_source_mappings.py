@@ -18,7 +18,6 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold.aws_lambda import handler
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.bus import own_events, reader
@@ -31,13 +30,15 @@ from sixfold.files.lock import FileLock
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.invocation.context import BatchContext, list_failed_indexes
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
-from sixfold.worker import runner, start_offsets
-from sixfold.worker.executor import START_TIMEOUT_S
-from sixfold.worker.retry import AbandonedError
-from sixfold.worker.settings import DEFAULT, WorkerSettings
+from sixfold.worker import runner
+from sixfold.worker.calls.executor import START_TIMEOUT_S
+from sixfold.worker.control import start_offsets
+from sixfold.worker.control.settings import DEFAULT, WorkerSettings
+from sixfold.worker.failures.retry import AbandonedError
 from sixfold_events import DecodeError, Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 from sixfold_functions.aws_lambda import processing_results

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from sixfold import clock as clocks
 from sixfold.gateway.function_status import LOST_AFTER_S
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.topics import REPORTS
 from sixfold_events import Event

@@ -16,9 +16,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from sixfold import platform, publisher
+from sixfold import publisher
 from sixfold.bus import Record, TopicSpec, batches, own_events, reader
 from sixfold.files import private_files
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types import iam

@@ -29,12 +29,12 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import times
 from sixfold.bus import changes
+from sixfold.machine import times
 from sixfold_functions.backup.errors import BackupError, DamagedError
-from sixfold_functions.shared import object_store
-from sixfold_functions.shared.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.shared.root_key.file_format import KeySet
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.stores.object_store import ObjectMissingError, PrefixedStore, Store
 
 IDLE_MS = 4000
 """Interval of restore points while nothing changes."""

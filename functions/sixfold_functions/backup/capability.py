@@ -21,11 +21,11 @@ capability = Capability(
     commands="sixfold_functions.backup.cli:app",
     command_groups={"zones": ("sixfold_functions.backup.cli:zones_app", _SUMMARY)},
     zone_commands=("backup restore", "backup verify", "zones"),
-    zone_member="sixfold_functions.shared.zone_member:ZoneMember",
-    zone_forwarding="sixfold_functions.shared.forwarding",
-    zone_files="sixfold_functions.shared.home_files",
-    zone_invoke="sixfold_functions.shared.home_zone:invoke",
-    zone_check="sixfold_functions.shared.zone_check:check_zones",
+    zone_member="sixfold_functions.shared.zones.zone_member:ZoneMember",
+    zone_forwarding="sixfold_functions.shared.zones.forwarding",
+    zone_files="sixfold_functions.shared.zones.home_files",
+    zone_invoke="sixfold_functions.shared.zones.home_zone:invoke",
+    zone_check="sixfold_functions.shared.zones.zone_check:check_zones",
     checks={"backup": "sixfold_functions.backup.checks:problems"},
     formats=(
         Format(
@@ -40,6 +40,6 @@ capability = Capability(
     state_files=(
         "sixfold_functions.backup.settings:SETTINGS",
         "sixfold_functions.backup.settings:STATUS",
-        "sixfold_functions.shared.zone_member:GENERATION",
+        "sixfold_functions.shared.zones.zone_member:GENERATION",
     ),
 )

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from sixfold import clock as clocks
-from sixfold import zones
 from sixfold.capability import Problem
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold_functions.backup import archive, settings
 
 AGE_S_MAX = 120.0

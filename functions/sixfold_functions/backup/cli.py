@@ -14,18 +14,20 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, times, zones
+from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 
 if TYPE_CHECKING:
     from sixfold_functions.backup.restore import Backup, RestoreResult, VerificationReport

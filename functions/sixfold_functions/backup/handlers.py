@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from sixfold import service
-from sixfold_functions.shared import home_files
+from sixfold_functions.shared.zones import home_files
 
 if TYPE_CHECKING:  # every command that reads events imports this module
     from sixfold.process import Process

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import platform
 from sixfold.files import private_files
 from sixfold.files.state_file import DamagedFileError
+from sixfold.machine import platform
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.scanner import Stamp
 

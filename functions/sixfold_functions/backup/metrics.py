@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Metric, Sample
 from sixfold_functions.backup import settings

@@ -12,13 +12,14 @@ from pathlib import Path
 import msgspec
 
 from sixfold import bus as buses
-from sixfold import clock as clocks
-from sixfold import errors, platform, topics
+from sixfold import errors, topics
 from sixfold.bus import Record, TopicPartition, changes, reader
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 from sixfold.sql.database import BINDING_TABLE
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 from sixfold_functions.backup import pauses, restore, settings
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.migration import Migration, open_migration

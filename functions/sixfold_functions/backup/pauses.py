@@ -11,7 +11,7 @@ import msgspec
 from sixfold import topics
 from sixfold.bus import Bus, NewRecord, TopicSpec, changes
 from sixfold.declaration.functions import PAUSE_SUFFIX
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 from sixfold_functions.backup.replacements import ExportIndex
 
 

@@ -13,18 +13,19 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import errors, platform, times, zones
-from sixfold.auth import credentials
+from sixfold import errors
 from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform, times
+from sixfold.network import credentials, zones
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.backup import journal, restore, settings, volumes
 from sixfold_functions.backup.errors import BackupError
-from sixfold_functions.shared import zone_client
 from sixfold_functions.shared.root_key import file_format, replication
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import client as volume_client
 
 START_TIMEOUT_S = 120.0

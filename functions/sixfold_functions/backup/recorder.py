@@ -14,18 +14,18 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import bus as buses
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import changes
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.scanner import Scanner, Stamp
-from sixfold_functions.shared import content_store
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.key_file import KeyFileSeal
 from sixfold_functions.shared.root_key.vault import Vault
+from sixfold_functions.shared.stores import content_store
 
 PACK_BYTES = 4 * 1024 * 1024
 _CHANGE_BYTES = 100

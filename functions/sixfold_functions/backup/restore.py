@@ -13,12 +13,13 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import bus as buses
-from sixfold import clock as clocks
-from sixfold import errors, platform, times
+from sixfold import errors
 from sixfold.bus import changes
 from sixfold.files import private_files, system_file
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform, times
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.backup import access, archive, journal, keys, pauses, settings, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.backup import inventory
 from sixfold_functions.backup.archive import Change, Chunk, Directory, Removal
 from sixfold_functions.backup.errors import BackupError

@@ -18,19 +18,20 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import errors, topics, zones
+from sixfold import errors, topics
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, settings, volumes
 from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
 from sixfold_functions.backup.recorder import Cut, DivergedError, Recorder
-from sixfold_functions.shared import home_files, zone_client
-from sixfold_functions.shared.object_store import Store
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.vault import Vault, open_vault
+from sixfold_functions.shared.stores.object_store import Store
+from sixfold_functions.shared.zones import home_files, zone_client
 from sixfold_functions.volume import client as volume_client
 
 DAY_MS = 24 * 3_600_000

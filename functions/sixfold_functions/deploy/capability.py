@@ -35,8 +35,8 @@ capability = Capability(
     panels=("sixfold_functions.deploy.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
     needs_no_lease=("deploy.agent", "deploy.balancer"),
-    security_warning="sixfold_functions.shared.sandbox:get_hooks_warning",
-    after_stop="sixfold_functions.deploy.local_processes:end_all",
+    security_warning="sixfold_functions.shared.programs.sandbox:get_hooks_warning",
+    after_stop="sixfold_functions.deploy.instances.local_processes:end_all",
     state_files=(
         "sixfold_functions.deploy.agent.state_directory:HANDLED",
         "sixfold_functions.deploy.agent.state_directory:JOURNAL",
@@ -47,7 +47,7 @@ capability = Capability(
     bus_checks={"revisions": "sixfold_functions.deploy.checks:check_revisions"},
     work_checks={"deployments": "sixfold_functions.deploy.checks:check_deployments"},
     deep_checks={
-        "artifacts": "sixfold_functions.shared.artifact_check:check_artifacts",
-        "signing-key": "sixfold_functions.deploy.signed_command:problems",
+        "artifacts": "sixfold_functions.shared.stores.artifact_check:check_artifacts",
+        "signing-key": "sixfold_functions.deploy.instances.signed_command:problems",
     },
 )

@@ -10,9 +10,10 @@ import re
 from sixfold.bus import Bus, reader
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentChanged
 from sixfold_events.unique_ids import NO_INSTANCE, InstanceId
+from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.entries import (
     ROLLBACK_EVENTS,
     Alarm,
@@ -28,7 +29,6 @@ from sixfold_functions.deploy.entries import (
     Selection,
     Upload,
 )
-from sixfold_functions.deploy.traffic.settings import Balancer
 from sixfold_functions.shared.catalog import Change as Change
 from sixfold_functions.shared.catalog import Entries, Kind, Store
 

@@ -8,8 +8,8 @@ from sixfold.capability import Problem
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model, owners
-from sixfold_functions.shared import content_store
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import Owner
 
 
 async def check_revisions(process: Process) -> AsyncIterator[Problem]:

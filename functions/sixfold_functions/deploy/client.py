@@ -19,7 +19,8 @@ from sixfold.concurrency.waits import Wait, poll
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold_events import Event, cloudevents
+from sixfold_events import Event
+from sixfold_events.records import cloudevents
 from sixfold_events.types.deploy import (
     AgentSeen,
     DeploymentChanged,
@@ -28,8 +29,9 @@ from sixfold_events.types.deploy import (
     DeploymentTargetChanged,
     Step,
 )
-from sixfold_functions.deploy import alarms, catalog, model, topics
+from sixfold_functions.deploy import catalog, model, topics
 from sixfold_functions.deploy.owners import build_deployment_owner as build_deployment_owner
+from sixfold_functions.deploy.task import alarms
 
 ACCEPT_TIMEOUT_S = 30.0
 """How long `create` waits for the deploy functions."""

@@ -18,8 +18,8 @@ import datetime
 import msgspec
 
 from sixfold import Context, Retry, function, service
-from sixfold import clock as clocks
 from sixfold.errors import get_message
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
@@ -42,12 +42,17 @@ from sixfold_events.types.deploy import (
     RetirementRequested,
     TrafficChangeRequested,
 )
-from sixfold_functions.deploy import admission, agent_commands, catalog, fleet, model, rollout, settings, tasks
+from sixfold_functions.deploy import catalog, model, settings
+from sixfold_functions.deploy.balancers import servers
+from sixfold_functions.deploy.balancers.servers import Pool
+from sixfold_functions.deploy.instances import fleet
 from sixfold_functions.deploy.plan import PlanError
+from sixfold_functions.deploy.start import admission
+from sixfold_functions.deploy.step import agent_commands, rollout
+from sixfold_functions.deploy.task import tasks
 from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import reconciler, servers
+from sixfold_functions.deploy.traffic import reconciler
 from sixfold_functions.deploy.traffic import service as balancer_service
-from sixfold_functions.deploy.traffic.servers import Pool
 
 RETRY = Retry(attempts_max=10)
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""

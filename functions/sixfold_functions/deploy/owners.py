@@ -10,8 +10,8 @@ import contextlib
 
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
-from sixfold_functions.shared import content_store
-from sixfold_functions.shared.content_store import ObjectNotFoundError, Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import ObjectNotFoundError, Owner
 
 APPLICATION = "application"
 DEPLOYMENT = "deployment"

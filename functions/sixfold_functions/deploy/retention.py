@@ -11,8 +11,8 @@ from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model, owners, settings
 from sixfold_functions.deploy.entries import Upload
 from sixfold_functions.deploy.revision import uploads
-from sixfold_functions.shared.content_store import Claim, Owner
-from sixfold_functions.shared.garbage_collection import Collection, Garbage
+from sixfold_functions.shared.stores.content_store import Claim, Owner
+from sixfold_functions.shared.stores.garbage_collection import Collection, Garbage
 
 REVISIONS_MAX = 10
 """Number of a group's newest deployments whose artifacts are kept."""

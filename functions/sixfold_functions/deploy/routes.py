@@ -18,22 +18,25 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from sixfold import clock as clocks
-from sixfold import publisher, zones
+from sixfold import publisher
 from sixfold.bus import Record, Start
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported, Step
 from sixfold_events.unique_ids import InstanceId
-from sixfold_functions.deploy import catalog, client, model, owners, registration
+from sixfold_functions.deploy import catalog, client, model, owners
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import s3
 from sixfold_functions.deploy.api import service as api
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.iam.client import has_profile, replicate_agent_credentials
-from sixfold_functions.shared import content_store, zone_client
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.zones import zone_client
 
 AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""

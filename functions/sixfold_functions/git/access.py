@@ -23,12 +23,12 @@ from collections.abc import Iterator
 
 from starlette.types import Scope
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import Permission
 from sixfold.gateway.routes import POLICY_KINDS, Signer
+from sixfold.machine import clock as clocks
+from sixfold.network.credentials import Principal
 from sixfold_functions.git import catalog, credential_helper
 from sixfold_functions.git.catalog import arn as arn
 from sixfold_functions.iam import client as iam

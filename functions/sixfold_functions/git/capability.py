@@ -16,7 +16,7 @@ capability = Capability(
     handlers="sixfold_functions.git.handlers",
     events=("sixfold_events.types.git",),
     topics="sixfold_functions.git.topics:TOPICS",
-    garbage="sixfold_functions.git.retention:find_garbage",
+    garbage="sixfold_functions.git.maintenance.retention:find_garbage",
     routes="sixfold_functions.git.routes:routes",
     panels=("sixfold_functions.git.panels:repositories", "sixfold_functions.git.panels:pulls"),
     commands="sixfold_functions.git.cli.main:app",
@@ -27,15 +27,15 @@ capability = Capability(
         "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")
     },
     state_files=(
-        "sixfold_functions.git.lost_pushes:LOST_PUSHES",
-        "sixfold_functions.git.pruner:UNREACHABLE",
-        "sixfold_functions.git.push_events:PUBLISHED",
-        "sixfold_functions.git.recovery:COMPARED",
+        "sixfold_functions.git.pushes.lost_pushes:LOST_PUSHES",
+        "sixfold_functions.git.maintenance.pruner:UNREACHABLE",
+        "sixfold_functions.git.pushes.push_events:PUBLISHED",
+        "sixfold_functions.git.pushes.recovery:COMPARED",
         "sixfold_functions.git.storage.repositories:REPOSITORY_ID",
         "sixfold_functions.git.transport.ssh_access:ANNOUNCEMENT",
     ),
     deep_checks={
-        "artifacts": "sixfold_functions.shared.artifact_check:check_artifacts",
+        "artifacts": "sixfold_functions.shared.stores.artifact_check:check_artifacts",
         "repositories": "sixfold_functions.git.checks:problems",
     },
 )

@@ -13,7 +13,7 @@ from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.git.review.entries import (
+from sixfold_functions.git.model.entries import (
     COMMENTS,
     COUNTERS,
     PROTECTIONS,

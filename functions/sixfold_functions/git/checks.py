@@ -13,9 +13,10 @@ from sixfold.capability import Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.files.state_file import DamagedFileError
 from sixfold.process import Process
-from sixfold_functions.git import catalog, lost_pushes, push_events, reflog
-from sixfold_functions.git.review.entries import PULL_REQUESTS
-from sixfold_functions.git.storage import command, repositories
+from sixfold_functions.git import catalog
+from sixfold_functions.git.model.entries import PULL_REQUESTS
+from sixfold_functions.git.pushes import lost_pushes, push_events
+from sixfold_functions.git.storage import command, reflog, repositories
 
 _ERROR_LINES_MAX = 5
 _PACK_SUFFIXES = (".pack", ".idx", ".rev", ".bitmap")

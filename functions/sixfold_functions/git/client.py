@@ -6,7 +6,8 @@ from sixfold import Context
 from sixfold.process import Process
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.git.catalog import arn, get_changed_repository, is_deleted, read_tag_keys
-from sixfold_functions.git.review.statuses import read as read_statuses
+from sixfold_functions.git.model.statuses import read as read_statuses
+from sixfold_functions.git.pushes.mirror import Mirror, Remote
 from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git
 from sixfold_functions.git.storage.errors import (
     AmbiguousRevisionError,
@@ -23,7 +24,6 @@ from sixfold_functions.git.storage.errors import (
 )
 from sixfold_functions.git.storage.repositories import CommitInfo, GitRepositories
 from sixfold_functions.git.storage.working_copy import MayRead
-from sixfold_functions.git.transport.mirror import Mirror, Remote
 
 __all__ = [
     "GIT_TIMEOUT_S",

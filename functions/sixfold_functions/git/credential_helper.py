@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Iterable
 
-from sixfold.auth import sigv4
+from sixfold.network import sigv4
 
 LINES_MAX = 100
 OPERATOR = "bootstrap"

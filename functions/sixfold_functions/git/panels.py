@@ -37,8 +37,8 @@ from sixfold_functions.git.file_browser.repository import (
     render_empty,
     render_toolbar,
 )
+from sixfold_functions.git.model.entries import PULL_REQUESTS, PullRequest
 from sixfold_functions.git.review import pull_requests, routes
-from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 from sixfold_functions.git.storage.repositories import EMPTY_TREE
 from sixfold_functions.iam import client as iam
 

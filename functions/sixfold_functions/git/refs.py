@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git import catalog, client
-from sixfold_functions.git.maintenance import open_maintenance
+from sixfold_functions.git.maintenance.maintenance import open_maintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
 from sixfold_functions.git.storage.repositories import follow_ref

@@ -15,12 +15,13 @@ from sixfold import errors
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.permissions import NoPermission
-from sixfold_functions.git import client, recovery
+from sixfold_functions.git import client
 from sixfold_functions.git.access import KINDS, GitPasswords
 from sixfold_functions.git.api.service import CODECOMMIT
-from sixfold_functions.git.maintenance import RepositoryMaintenance, open_maintenance
-from sixfold_functions.git.pruner import Pruner
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.maintenance.maintenance import RepositoryMaintenance, open_maintenance
+from sixfold_functions.git.maintenance.pruner import Pruner
+from sixfold_functions.git.pushes import recovery
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.review import routes as review
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.transport.lfs_api import LfsApi

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from sixfold_functions.git import catalog
-from sixfold_functions.git.review import statuses
+from sixfold_functions.git.model import statuses
 
 TOPICS = (catalog.STORE.topic, statuses.TOPIC)

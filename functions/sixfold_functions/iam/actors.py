@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from sixfold.auth.credentials import Principal
+from sixfold.network.credentials import Principal
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 
 
 def format_actor(principal: Principal | None) -> str:

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, InstanceProfileChanged, IssuerRegistered
 from sixfold_functions.iam import api_call, directory

@@ -11,16 +11,16 @@ import hmac
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from sixfold import zones
-from sixfold.auth.credentials import Verifier
 from sixfold.files.lock import FileLock
 from sixfold.gateway import Principal
+from sixfold.network import zones
+from sixfold.network.credentials import Verifier
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
 from sixfold_events.types.iam import AgentCredentialChanged
 from sixfold_functions.iam.directory import FRESH_S, read_directory
-from sixfold_functions.shared import home_files
+from sixfold_functions.shared.zones import home_files
 
 KIND = "agent"
 

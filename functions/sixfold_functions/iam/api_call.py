@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.auth.credentials import Principal
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.machine import clock as clocks
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -31,8 +31,8 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import authorization, topics
 from sixfold_functions.iam.authorization import Caller, format_session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
-from sixfold_functions.iam.sts import sessions
-from sixfold_functions.iam.sts.sessions import ROOT
+from sixfold_functions.iam.tokens import sessions
+from sixfold_functions.iam.tokens.sessions import ROOT
 from sixfold_functions.shared.policy import condition_keys
 from sixfold_functions.shared.policy.arns import REGIONAL_SERVICES
 from sixfold_functions.shared.policy.document import Verdict

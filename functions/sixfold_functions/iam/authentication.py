@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sixfold import clock as clocks
-from sixfold.auth import sigv4
-from sixfold.auth.sigv4 import SignatureError
 from sixfold.bus.base import BusError
 from sixfold.gateway import Principal
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import clock as clocks
+from sixfold.network import sigv4
+from sixfold.network.sigv4 import SignatureError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.iam import AccessKeyUsed
 from sixfold_functions.iam.directory import FRESH_S, User, open_directory, read_directory
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.aws.models import get_status
 from sixfold_functions.shared.root_key.root_key import RootKeyError
 from sixfold_functions.shared.root_key.vault import open_vault

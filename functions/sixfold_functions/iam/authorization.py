@@ -28,7 +28,7 @@ from sixfold_functions.iam.directory import (
     format_role_arn,
     format_user_arn,
 )
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.policy import condition_keys, document
 from sixfold_functions.shared.policy.conditions import Context
 

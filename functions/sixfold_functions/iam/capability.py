@@ -40,7 +40,7 @@ capability = Capability(
         ),
     },
     state_files=(
-        "sixfold_functions.iam.development_issuer:KEY_FILE",
+        "sixfold_functions.iam.tokens.development_issuer:KEY_FILE",
         "sixfold_functions.shared.root_key.replication:ZONE_STATE",
         "sixfold_functions.shared.root_key.unseal_secrets:LAST_SEAL",
     ),

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from sixfold import errors
-from sixfold.clock import Clock
 from sixfold.files import system_file, text_files
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine.clock import Clock
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.actors import format_actor, to_actor_arn
@@ -61,7 +61,7 @@ from sixfold_functions.iam.explain import Explanation, add_resource_policy, buil
 from sixfold_functions.iam.policy_check import check_policy, iter_policies
 from sixfold_functions.iam.renames import Rename, bind_pipeline_name, check_rename, list_trusted_names, read_kms_keys
 from sixfold_functions.iam.sts import assume_role as assuming
-from sixfold_functions.iam.sts.sessions import (
+from sixfold_functions.iam.tokens.sessions import (
     FEDERATED,
     ROOT,
     USER,
@@ -188,7 +188,10 @@ async def open_session(
     `url` is the gateway's, by default that of the system on `data_dir`. `duration_s` applies only to a role. Raises
     NoGatewayError, TokenFileError, another UsageError, StsError or httpx.TransportError.
     """
-    from sixfold.gateway_client import OperatorSignature, open_client  # most callers of this module need no httpx
+    from sixfold.network.gateway_client import (
+        OperatorSignature,  # most callers of this module need no httpx
+        open_client,
+    )
 
     url = url or system_file.require_gateway_url(data_dir)
     if token_file is None:

@@ -21,10 +21,10 @@ from sixfold import errors
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.network.tls import trust
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.iam.actions import SERVICES
-from sixfold_functions.iam.sts.sessions import Credentials
+from sixfold_functions.iam.tokens.sessions import Credentials
 
 CREDENTIALS_VARIABLE = "SIXFOLD_CREDENTIALS_FILE"
 """File with the session credentials of this process's role. Sixfold sets it for builds and released functions."""

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from sixfold import addresses
 from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
+from sixfold.network import addresses
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
@@ -37,7 +37,7 @@ from sixfold_events.types.iam import (
     UserChanged,
 )
 from sixfold_functions.iam import aws_policies
-from sixfold_functions.iam.sts import oidc
+from sixfold_functions.iam.tokens import oidc
 from sixfold_functions.shared.policy import document, trust_policy
 
 ACCOUNT = account.ACCOUNT

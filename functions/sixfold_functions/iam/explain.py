@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from sixfold_functions.iam import actions, authorization, policy_check
 from sixfold_functions.iam.authentication import create_user_session
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, Group, InvalidEntryError, Role, User
-from sixfold_functions.iam.sts import assume_role, sessions
+from sixfold_functions.iam.sts import assume_role
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.policy import condition_keys, document
 from sixfold_functions.shared.policy import explain as policy_explain
 from sixfold_functions.shared.policy.conditions import Context

@@ -21,7 +21,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.iam import admin, authorization
 from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User, create_change_lock, publish_changes
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.policy import condition_keys, denies, document, trust_policy
 from sixfold_functions.shared.policy.conditions import Context
 

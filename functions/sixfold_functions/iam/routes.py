@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import is_tls
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin, agent_credentials
@@ -29,8 +29,9 @@ from sixfold_functions.iam.api.service import IamService
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder, to_recorded_error
 from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
 from sixfold_functions.iam.directory import read_directory
-from sixfold_functions.iam.sts import assume_role, sessions
+from sixfold_functions.iam.sts import assume_role
 from sixfold_functions.iam.sts.service import StsService
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.aws.models import get_status, load_model
 from sixfold_functions.shared.root_key.vault import open_vault
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from sixfold.auth.credentials import Principal
+from sixfold.network.credentials import Principal
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, SessionId
 from sixfold_functions.iam.directory import ACCOUNT
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 
 
 def get_principal_id(principal: Principal | None) -> PrincipalId:

@@ -21,21 +21,21 @@ import msgspec
 import structlog
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
 from sixfold_events import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.kms import KeyReplied, KeyRequested
 from sixfold_functions.iam.client import Credentials
-from sixfold_functions.kms import signed_requests
 from sixfold_functions.kms.crypto import encryption_context
-from sixfold_functions.kms.data_key_cache import DataKey, DataKeyCache, Limits
-from sixfold_functions.kms.key_checks import find_key_problem
+from sixfold_functions.kms.keys.data_key_cache import DataKey, DataKeyCache, Limits
+from sixfold_functions.kms.keys.key_checks import find_key_problem
+from sixfold_functions.kms.serve import signed_requests
 
 # Requests to `kms.serve`, and its signed replies.
 

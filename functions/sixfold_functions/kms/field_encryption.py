@@ -24,8 +24,8 @@ from sixfold_functions.iam.client import (
     open_session,
     read_credentials,
 )
-from sixfold_functions.kms import data_key_cache
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
+from sixfold_functions.kms.keys import data_key_cache
 from sixfold_functions.shared import role_variables
 
 RESPONSE_TIMEOUT_S = 10.0

@@ -30,11 +30,12 @@ from sixfold_events.types.kms import (
     KmsCallsRecorded,
 )
 from sixfold_events.types.system import ScheduleFired
-from sixfold_functions.kms import aws_json, epochs, serving, signed_requests, uncommitted_changes
+from sixfold_functions.kms.access.call import Caller
 from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, role_uses, trees
-from sixfold_functions.kms.call import Caller
-from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
+from sixfold_functions.kms.keys import epochs
 from sixfold_functions.kms.operations import last_usage
+from sixfold_functions.kms.serve import aws_json, serving, signed_requests, uncommitted_changes
+from sixfold_functions.kms.serve.engine import AuthenticatedSession, check_partition, open_engine
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.shared.root_key.root_key import RootKeyError
 from sixfold_functions.shared.root_key.vault import open_vault

@@ -15,8 +15,8 @@ from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import Block, Cell, Code, DescriptionList, Note, Page, Table, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.kms import key_store
-from sixfold_functions.kms.engine import open_engine
+from sixfold_functions.kms.keys import key_store
+from sixfold_functions.kms.serve.engine import open_engine
 
 KEYS_MAX = 50
 """Keys on a page. Each takes one call."""

@@ -14,24 +14,25 @@ from typing import Any
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import zones
 from sixfold.bus.base import BusError
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.gateway import Gateway, Route, permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KmsCallsRecorded
 from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
-from sixfold_functions.kms import aws_json, key_store, signed_requests
+from sixfold_functions.kms.access.call import Caller
 from sixfold_functions.kms.audit import records
-from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.client import KeyRequestClient, KmsError
-from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, open_engine
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations.table import OPERATIONS
+from sixfold_functions.kms.serve import aws_json, signed_requests
+from sixfold_functions.kms.serve.engine import AuthenticatedSession, KeyEngine, open_engine
 
 # Batching of call records: records that arrive during a publish are sent in the next batch.
 

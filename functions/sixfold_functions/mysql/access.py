@@ -12,8 +12,9 @@ from typing import NamedTuple
 from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import accounts, client, engine, settings, topics
+from sixfold_functions.mysql import accounts, client, settings, topics
 from sixfold_functions.mysql.addresses import read_client_host
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.errors import ER_ACCESS_DENIED, ProtocolError, SqlError
 from sixfold_functions.mysql.keys import Keys, unlock
 from sixfold_functions.mysql.replication import protocol

@@ -10,8 +10,8 @@ import dataclasses
 import functools
 from collections.abc import AsyncIterator, Iterator, Sequence
 
-from sixfold import clock as clocks
 from sixfold.capability import Problem
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import (
@@ -22,9 +22,10 @@ from sixfold_events.types.mysql import (
     TableProgress,
 )
 from sixfold_functions.kms import client as kms
-from sixfold_functions.mysql import client, election, endpoint, topics
+from sixfold_functions.mysql import client, election, topics
 from sixfold_functions.mysql.backup import gaps
 from sixfold_functions.mysql.backup import service as backup_service
+from sixfold_functions.mysql.endpoint import endpoint
 from sixfold_functions.mysql.rows import progress
 
 FREE_BYTES_LOW = 1_000_000_000

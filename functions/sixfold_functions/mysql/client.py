@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import times
 from sixfold.bus.base import BusError
 from sixfold.capability import Problem
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
@@ -22,7 +22,7 @@ from sixfold_events.types.mysql import (
 )
 from sixfold_functions.mysql import addresses, election, topics
 from sixfold_functions.mysql.errors import DatabaseError
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import client as volumes
 
 SILENT = "silent"

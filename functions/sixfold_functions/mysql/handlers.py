@@ -7,14 +7,15 @@ import functools
 import os
 import socket
 
-from sixfold import errors, service, zones
+from sixfold import errors, service
 from sixfold.concurrency.tasks import race
+from sixfold.network import zones
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
-from sixfold.tls import settings as tls_settings
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.mysql import instances, topics
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 
 VOLUME_TOPICS = "volume.*.mysql*"
 """The topics of the databases' volumes, such as `volume.redo.mysql-shop`."""
@@ -59,7 +60,9 @@ async def run_storage(process: Process) -> None:
 )
 async def run_server(process: Process) -> None:
     """Runs one MariaDB of a database with its binlog server. The primary also writes the database's volume."""
-    from sixfold_functions.mysql import addresses, connection_files, engine, keys, member, monitor, server
+    from sixfold_functions.mysql import addresses, connection_files, keys, member
+    from sixfold_functions.mysql.engine import engine
+    from sixfold_functions.mysql.server import monitor, server
 
     async def run(database: DatabaseDefined, database_keys: keys.Keys) -> None:
         name = process.options.get("server", "")
@@ -132,7 +135,7 @@ async def run_rows(process: Process) -> None:
 )
 async def run_endpoint(process: Process) -> None:
     """Forwards connections to a database's primary, replicas and binlog server."""
-    from sixfold_functions.mysql import endpoint
+    from sixfold_functions.mysql.endpoint import endpoint
 
     database = await topics.load_definition(process, process.options.get("database", ""))
     zone = await _load_own_zone(process, database)

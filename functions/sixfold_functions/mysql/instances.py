@@ -7,13 +7,13 @@ import contextlib
 import shutil
 from pathlib import Path
 
-from sixfold import zones
 from sixfold.bus.base import Bus, UnknownTopicError
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
+from sixfold.network import zones
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import addresses, topics
 

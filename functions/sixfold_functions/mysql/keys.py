@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from cryptography.x509.oid import NameOID
 
-from sixfold import platform
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import race
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock as clocks
 from sixfold.process import Process, run_with_restarts
 from sixfold_events.types.mysql import (
     DatabaseComparisonRequested,
@@ -27,16 +27,17 @@ from sixfold_events.types.mysql import (
     DatabasePromotionRequested,
     DatabaseServerReported,
 )
-from sixfold_functions.mysql import election, engine, topics
+from sixfold_functions.mysql import election, topics
 from sixfold_functions.mysql.accounts import REPLICA
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.binlog_server import BinlogServer
 from sixfold_functions.mysql.replication.log import RETRY_S, EventBatch, TransactionLog
 from sixfold_functions.mysql.replication.recorder import Recorder
-from sixfold_functions.shared.object_store import StoreError
+from sixfold_functions.shared.stores.object_store import StoreError
 from sixfold_functions.volume import client as volumes
 
 REPORT_S = election.REPORT_MS / 1000

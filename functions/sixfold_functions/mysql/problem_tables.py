@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.replication import protocol
-from sixfold_functions.mysql.rows.tables import Name
+from sixfold_functions.mysql.replication.tables import Name
 
 CHECK_S = 2.0
 TABLES_REPORTED_MAX = 5

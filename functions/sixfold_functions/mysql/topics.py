@@ -21,8 +21,8 @@ from sixfold.bus.base import (
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold_events import Event
-from sixfold_events.event import get_key
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.classes.event import get_key
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.mysql import (
     DatabaseAccountsSaved,
     DatabaseBackupChecked,

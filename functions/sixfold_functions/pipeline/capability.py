@@ -33,7 +33,7 @@ capability = Capability(
     events=("sixfold_events.types.pipeline",),
     topics="sixfold_functions.pipeline.topics:TOPICS",
     garbage="sixfold_functions.pipeline.retention:find_garbage",
-    garbage_collector="sixfold_functions.shared.garbage_collection:run_periodically",
+    garbage_collector="sixfold_functions.shared.stores.garbage_collection:run_periodically",
     routes="sixfold_functions.pipeline.routes:routes",
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",
@@ -42,7 +42,7 @@ capability = Capability(
     bus_checks={"pipeline-secrets": "sixfold_functions.pipeline.api.lost_secrets:check_secrets"},
     work_checks={"pipelines": "sixfold_functions.pipeline.problems:check_pipelines"},
     security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
-    deep_checks={"artifacts": "sixfold_functions.shared.artifact_check:check_artifacts"},
+    deep_checks={"artifacts": "sixfold_functions.shared.stores.artifact_check:check_artifacts"},
     state_files=(
         "sixfold_functions.pipeline.api.artifact_store:UPLOAD",
         "sixfold_functions.pipeline.api.secret_files:JOBS_KEY",

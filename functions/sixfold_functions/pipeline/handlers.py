@@ -33,24 +33,16 @@ from sixfold_events.types.pipeline import (
 from sixfold_events.types.serverless import ReleaseRequested, ServerlessCatalogChanged
 from sixfold_events.unique_ids import PipelineId, to_pipeline_id, to_repository_id
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import (
-    bulk_refs,
-    cancellation,
-    checks,
-    client,
-    model,
-    names,
-    permission,
-    requests,
-    tasks,
-    triggers,
-)
+from sixfold_functions.pipeline import client, model, names, permission
+from sixfold_functions.pipeline.advance import requests
+from sixfold_functions.pipeline.advance.execution import PipelineStateMachine
+from sixfold_functions.pipeline.advance.rows import TABLE, PipelineRows
 from sixfold_functions.pipeline.api import invocation
 from sixfold_functions.pipeline.build import buildspec, runner
 from sixfold_functions.pipeline.connections import connection, mirroring
-from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
-from sixfold_functions.pipeline.rows import TABLE, PipelineRows
+from sixfold_functions.pipeline.source import bulk_refs, cancellation, checks, triggers
+from sixfold_functions.pipeline.task import tasks
 
 TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
 BUILD_RETRY = Retry(attempts_max=5, backoff_s=1.0)

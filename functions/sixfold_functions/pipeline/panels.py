@@ -30,9 +30,11 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import catalog, client, definition, model, routes, triggers, work
+from sixfold_functions.pipeline import catalog, client, model, routes
+from sixfold_functions.pipeline.advance import work
 from sixfold_functions.pipeline.build import logs
 from sixfold_functions.pipeline.model import Execution
+from sixfold_functions.pipeline.source import definition, triggers
 
 PIPELINES_MAX = 100
 LOGS_MAX = 6

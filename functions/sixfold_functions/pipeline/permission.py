@@ -14,9 +14,9 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold import errors
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold_events.unique_ids import to_repository_id
 from sixfold_functions.git import client as git

@@ -6,12 +6,13 @@ import functools
 import shlex
 from collections.abc import AsyncIterator, Iterator, Sequence
 
-from sixfold import times
 from sixfold.capability import Problem
 from sixfold.gateway.function_problems import shorten
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.pipeline import PipelineStatusChanged
-from sixfold_functions.pipeline import client, model, work
+from sixfold_functions.pipeline import client, model
+from sixfold_functions.pipeline.advance import work
 from sixfold_functions.pipeline.model import Execution, Phase
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sixfold_events.types.pipeline import PipelineStatusChanged
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build import artifacts
-from sixfold_functions.shared.garbage_collection import Collection, Garbage
+from sixfold_functions.shared.stores.garbage_collection import Collection, Garbage
 
 
 async def find_garbage(collection: Collection) -> Garbage:

@@ -13,10 +13,10 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import RecordTooLargeError
 from sixfold.gateway import Gateway, Route
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry.settings import CREDENTIAL_KIND
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectVersion

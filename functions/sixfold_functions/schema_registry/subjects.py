@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events import Event, avro, canonical, compatibility, references
-from sixfold_events.compatibility import Level
+from sixfold_events import Event
+from sixfold_events.formats import avro, canonical, compatibility, references
+from sixfold_events.formats.compatibility import Level
 from sixfold_events.types.schema_registry import SchemaReference, SchemaRegistered, SubjectChanged, SubjectVersion
 from sixfold_functions.schema_registry import errors
 

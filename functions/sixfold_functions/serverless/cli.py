@@ -15,21 +15,21 @@ import typer
 from msgspec.structs import asdict, replace
 from rich.text import Text
 
-from sixfold import extras
 from sixfold.bus import has_changelogs
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import extras
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import client
+from sixfold_functions.serverless.build import images
 from sixfold_functions.serverless.catalog import ForeignCatalogError, find_controller
-from sixfold_functions.serverless.kubernetes import images
 from sixfold_functions.serverless.release import env_file, view
-from sixfold_functions.shared import private_paths
 from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.stores import private_paths
 
 if TYPE_CHECKING:
     from sixfold.gateway.function_status import FunctionStatus

@@ -16,18 +16,20 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
-from sixfold import errors, extras
+from sixfold import errors
 from sixfold.bus import reader
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.machine import clock as clocks
+from sixfold.machine import extras
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.build.archive import pack
+from sixfold_functions.serverless.build.images import Image
 from sixfold_functions.serverless.build.objects import store_code
 from sixfold_functions.serverless.catalog import (
     APPLICATIONS,
@@ -41,7 +43,6 @@ from sixfold_functions.serverless.catalog import (
 )
 from sixfold_functions.serverless.invocation.routing import find_application
 from sixfold_functions.serverless.isolation.role import format_function_arn as format_arn
-from sixfold_functions.serverless.kubernetes.images import Image
 from sixfold_functions.serverless.model import (
     LATEST,
     LIVE,
@@ -56,10 +57,10 @@ from sixfold_functions.serverless.model import (
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
-from sixfold_functions.serverless.release import plan as plans
-from sixfold_functions.serverless.release import requests
-from sixfold_functions.serverless.release.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
-from sixfold_functions.serverless.release.summary import summarize
+from sixfold_functions.serverless.requests import plan as plans
+from sixfold_functions.serverless.requests import requests
+from sixfold_functions.serverless.requests.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
+from sixfold_functions.serverless.requests.summary import summarize
 
 __all__ = [
     "ConflictError",
@@ -243,7 +244,7 @@ async def _apply_options(
     options: Options,
     pipeline_settings: tuple[str, ...] | None = None,
 ) -> Plan:
-    from sixfold_functions.serverless.release import settings  # slow
+    from sixfold_functions.serverless.requests import settings  # slow
 
     if plan.candidate.code.image and options.has_settings:
         raise errors.UsageError(

@@ -10,7 +10,7 @@ import msgspec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
-from sixfold.worker.dead_letters import DeadLetters, create_placeholder
+from sixfold.worker.failures.dead_letters import DeadLetters, create_placeholder
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 from sixfold_functions.aws_lambda import event_source_mappings
 from sixfold_functions.serverless.catalog import STORE, Catalog

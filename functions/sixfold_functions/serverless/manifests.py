@@ -9,9 +9,10 @@ from collections.abc import Collection, Sequence
 import msgspec
 import structlog
 
-from sixfold import errors, released, zones
+from sixfold import errors, released
 from sixfold.catalog import load_catalog
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.released import StoredType
 from sixfold_functions.serverless import stored_types

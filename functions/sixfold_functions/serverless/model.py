@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold.bus.acls import Acl
 from sixfold.bus.base import Placement
-from sixfold.worker.start_offsets import StartOffsets
+from sixfold.worker.control.start_offsets import StartOffsets
 from sixfold_functions.serverless.load import Idle
 
 LIVE = "live"

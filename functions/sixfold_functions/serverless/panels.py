@@ -38,8 +38,8 @@ from sixfold_functions.serverless.model import (
     ReleaseState,
     Version,
 )
-from sixfold_functions.serverless.release import plan
-from sixfold_functions.serverless.release.summary import describe_untested
+from sixfold_functions.serverless.requests import plan
+from sixfold_functions.serverless.requests.summary import describe_untested
 
 NAME = "releases"
 APPLICATIONS_MAX = 200

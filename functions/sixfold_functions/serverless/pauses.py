@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from sixfold.process import Process
-from sixfold.worker.pause import PauseReader
+from sixfold.worker.control.pause import PauseReader
 
 
 async def list_paused(process: Process, functions: Sequence[str]) -> tuple[str, ...]:

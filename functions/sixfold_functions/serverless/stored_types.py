@@ -21,9 +21,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from sixfold.released import STORED_MODULE, StoredType
-from sixfold_events import avro, models
-from sixfold_events.canonical import SYMBOLS, UNKNOWN, qualify
-from sixfold_events.event import Event, EventDefinitionError, Field, get_encrypted_fields
+from sixfold_events.classes import models
+from sixfold_events.classes.event import Event, EventDefinitionError, Field, get_encrypted_fields
+from sixfold_events.formats import avro
+from sixfold_events.formats.canonical import SYMBOLS, UNKNOWN, qualify
 
 BYTES_MAX = 128 * 1024
 """The limit of one type as JSON."""

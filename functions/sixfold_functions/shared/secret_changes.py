@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from sixfold import bus as buses
-from sixfold import clock as clocks
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicSpec, reader
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 
 TOPIC = TopicSpec(name="system.secret-changes", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)

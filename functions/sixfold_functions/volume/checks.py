@@ -13,11 +13,13 @@ from sixfold.capability import FormatError, Problem
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold_functions.shared import object_store, zone_client
-from sixfold_functions.volume import disk, settings
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.zones import zone_client
+from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, verify
 from sixfold_functions.volume.client import VolumeClient, find_placement_problems
 from sixfold_functions.volume.encryption import key_topic
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.storage import control_files, frames, index
 

@@ -20,14 +20,14 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, Record, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeAppendRequested,
     VolumeDurableAdvanced,
@@ -35,9 +35,10 @@ from sixfold_events.types.volume import (
     VolumeReadReplied,
     VolumeReplaceRequested,
 )
-from sixfold_functions.volume import discovery, errors, status, topics
+from sixfold_functions.volume import errors, topics
 from sixfold_functions.volume.backup.archive import BackupError
 from sixfold_functions.volume.backup.object_format import ObjectDamagedError
+from sixfold_functions.volume.backup.snapshot_client import Backup, Snapshots
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
 from sixfold_functions.volume.backup.stores import VolumeStore, derive_store_key
 from sixfold_functions.volume.backup.system import (
@@ -49,8 +50,6 @@ from sixfold_functions.volume.backup.system import (
     verify_volumes,
 )
 from sixfold_functions.volume.backup.uploader import FencedError
-from sixfold_functions.volume.deletion import NodeRunningError, delete_local_nodes, delete_volume
-from sixfold_functions.volume.disk import get_node_directory
 from sixfold_functions.volume.encryption import cipher, key_topic
 from sixfold_functions.volume.encryption.key_provider import KeyProvider, wait_for_kms
 from sixfold_functions.volume.encryption.keyring import Keyring
@@ -65,15 +64,17 @@ from sixfold_functions.volume.errors import (
     StaleWriterError,
     VolumeLimitError,
 )
-from sixfold_functions.volume.locations import assign_zones, is_spread, list_supervised_nodes
-from sixfold_functions.volume.node_client import (
+from sixfold_functions.volume.nodes import discovery
+from sixfold_functions.volume.nodes.deletion import NodeRunningError, delete_local_nodes, delete_volume
+from sixfold_functions.volume.nodes.disk import get_node_directory
+from sixfold_functions.volume.nodes.locations import assign_zones, is_spread, list_supervised_nodes
+from sixfold_functions.volume.nodes.node_client import (
     SLOW_NODE_TIMEOUT_S,
     CorruptLogError,
     NodeClient,
     NodeUnavailableError,
     poll,
 )
-from sixfold_functions.volume.placement_checks import find_placement_problems
 from sixfold_functions.volume.protocol import placement, quorum, sequencer
 from sixfold_functions.volume.protocol.membership import Membership, from_event
 from sixfold_functions.volume.protocol.placement import ZONES, belongs_to_database
@@ -88,9 +89,10 @@ from sixfold_functions.volume.replica.replica import (
 from sixfold_functions.volume.services.backup import run_backup
 from sixfold_functions.volume.services.storage import run_storage
 from sixfold_functions.volume.settings import AppendResult, WriterSettings, list_backup_urls
-from sixfold_functions.volume.snapshot_client import Backup, Snapshots
-from sixfold_functions.volume.status import VolumeState, build_state, compute_readable_lsn, read_point
 from sixfold_functions.volume.topics import TOPIC_PATTERN
+from sixfold_functions.volume.tracker import status
+from sixfold_functions.volume.tracker.placement_checks import find_placement_problems
+from sixfold_functions.volume.tracker.status import VolumeState, build_state, compute_readable_lsn, read_point
 from sixfold_functions.volume.writer.writer import VolumeWriter
 
 __all__ = [

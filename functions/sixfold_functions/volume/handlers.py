@@ -8,8 +8,9 @@ from __future__ import annotations
 from sixfold import Context, function, service
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeStatusChanged
-from sixfold_functions.volume import locations, tracking
+from sixfold_functions.volume.nodes import locations
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.tracker import tracking
 
 TOPICS = placement.topics(placement.DEFAULT_VOLUME)
 
@@ -112,7 +113,7 @@ async def back_up(process: Process) -> None:
 
 async def sync_zone(process: Process) -> None:
     """Places the nodes of the default volume, and makes this zone use the home zone's store."""
-    from sixfold_functions.volume import shared_store
+    from sixfold_functions.volume.backup import shared_store
 
     await locations.assign_zones(process, placement.DEFAULT_VOLUME)
     await shared_store.sync(process)

@@ -9,7 +9,7 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import Metric, Sample
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.status import VolumeState
+from sixfold_functions.volume.tracker.status import VolumeState
 
 WRITABLE = Metric(
     "sixfold_volume_writable",

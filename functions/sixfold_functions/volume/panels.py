@@ -8,7 +8,7 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold.errors import unknown_name_error
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement, quorum
-from sixfold_functions.volume.status import VolumeState
+from sixfold_functions.volume.tracker.status import VolumeState
 
 _PREFIX = f"{placement.topics(placement.DEFAULT_VOLUME).durable}."
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from sixfold import errors
 from sixfold.files.state_file import StateFile
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.protocol import sequencer
 
 RETENTION_DAYS = 7

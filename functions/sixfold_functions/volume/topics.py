@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import (
@@ -25,7 +24,8 @@ from sixfold.bus.base import (
     TopicSpec,
 )
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold_functions.shared import zone_client
+from sixfold.machine import clock as clocks
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume.protocol import placement
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")

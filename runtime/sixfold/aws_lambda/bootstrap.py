@@ -307,7 +307,7 @@ def write(stream: BinaryIO, message: bytes) -> None:
 def end_with_parent() -> None:
     """Kills this process when its parent dies, even while the handler is running.
 
-    This is `sixfold.platform.end_with_parent`, which this script cannot import.
+    This is `sixfold.machine.platform.end_with_parent`, which this script cannot import.
     """
     parent = os.getppid()
 

@@ -32,8 +32,8 @@ from sixfold.aws_lambda import runtime_variables, tmp_directory
 from sixfold.files.temporary import reserve_directory
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
-from sixfold.worker.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess, suspend_time_limit
-from sixfold.worker.retry import AttemptTimeoutError
+from sixfold.worker.calls.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess, suspend_time_limit
+from sixfold.worker.failures.retry import AttemptTimeoutError
 
 VERSION = "$LATEST"
 

@@ -42,8 +42,8 @@ from sixfold.declaration.functions import (
     parse_workers,
 )
 from sixfold.declaration.handler_types import accepts_arguments
-from sixfold.worker.outage import CallFailedError
-from sixfold_events.options import reject_unknown
+from sixfold.worker.failures.outage import CallFailedError
+from sixfold_events.classes.options import reject_unknown
 
 if TYPE_CHECKING:
     from sixfold.invocation.context import BatchContext

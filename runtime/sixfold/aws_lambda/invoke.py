@@ -28,17 +28,17 @@ from sixfold.aws_lambda.execution_environment import (
     HandlerError,
 )
 from sixfold.aws_lambda.handler import LambdaFunction
-from sixfold.clock import Clock
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import invoke
 from sixfold.invocation.resources import ResourceError
+from sixfold.machine.clock import Clock
+from sixfold.operations.replay import invoke
 from sixfold.process import Process
 from sixfold.publisher import EventTooLargeError
-from sixfold.worker import retry
-from sixfold.worker.executor import ChildExitedError
-from sixfold.worker.retry import AttemptTimeoutError
-from sixfold_events import json_format
+from sixfold.worker.calls.executor import ChildExitedError
+from sixfold.worker.failures import retry
+from sixfold.worker.failures.retry import AttemptTimeoutError
 from sixfold_events.errors import EventDataError
+from sixfold_events.formats import json_format
 
 # The log of a call, whose last part is returned in `X-Amz-Log-Result`.
 # A Lambda handler has its own process, whose output is captured. Typed functions run in this process. For them,

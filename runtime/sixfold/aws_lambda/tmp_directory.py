@@ -18,9 +18,9 @@ import sys
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
 
 TMP = Path("/tmp")  # noqa: S108 (the path that handlers use)
 _OPTIONS = ("--die-with-parent", "--dev-bind", "/", "/")

@@ -10,8 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from sixfold import addresses, errors
-from sixfold import clock as clocks
+from sixfold import errors
 from sixfold.bus import changes
 from sixfold.bus.base import (
     EARLIEST,
@@ -39,6 +38,8 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
+from sixfold.network import addresses
 
 if TYPE_CHECKING:
     from sixfold.bus.acls import AccessList

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Collection, Iterable, Sequence
 
 from sixfold.bus.base import Header, Record
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 LAYOUT_RECORDS_MIN = 8
 """For fewer records, dicts are faster."""

@@ -8,7 +8,7 @@ consists of ``gaps:`` and ``tries:``, separated by a semicolon. Each part is a b
 ``gaps`` alternates between the number of unfinished and of finished offsets, starting at the committed offset.
 ``tries`` has triples: offsets to skip, offsets with the same number of failed attempts, and that number. If the text
 gets too long, the highest offsets are omitted. These records are then handled again, or start again with their first
-attempt; nothing is lost. A function with tables never gets so far ahead (`worker/row_locks.py`).
+attempt; nothing is lost. A function with tables never gets so far ahead (`worker/ordering/row_locks.py`).
 """
 
 from __future__ import annotations
@@ -24,16 +24,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import base64url, errors
+from sixfold import errors
 from sixfold.bus.base import Bus, Record, TopicPartition
-from sixfold_events.avro import encode_varint
+from sixfold.network import base64url
+from sixfold_events.formats.avro import encode_varint
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
 EXCUSED_PREFIX = "excused-tries:"
-"""Part like ``tries:``, with the failed attempts that do not count (`worker/outage.py`)."""
+"""Part like ``tries:``, with the failed attempts that do not count (`worker/failures/outage.py`)."""
 FLOOR_PREFIX = "floor:"
-"""Part with the latest time of an outside record below the offset (`worker/origins.py`)."""
+"""Part with the latest time of an outside record below the offset (`worker/ordering/origins.py`)."""
 FRONTIER_PREFIX = "time:"
 """Part with the time before which a time-ordered function has committed all its outputs."""
 READ_PREFIX = "read:"
@@ -95,7 +96,7 @@ Range = tuple[int, int]
 
 
 class ParkedSpan(NamedTuple):
-    """The records of a key from `first` to before `end` are unfinished (`worker/parking.py`)."""
+    """The records of a key from `first` to before `end` are unfinished (`worker/fetching/parking.py`)."""
 
     key_hash: int
     """CRC-32."""
@@ -104,7 +105,7 @@ class ParkedSpan(NamedTuple):
 
 
 class PendingBatch(NamedTuple):
-    """A repeatable batch that a handler may have got (`worker/repeatable_processor.py`)."""
+    """A repeatable batch that a handler may have got (`worker/processing/repeatable_processor.py`)."""
 
     end: int
     """Its members are the unfinished records before this offset. In a header, it counts from the header's record."""

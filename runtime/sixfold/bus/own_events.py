@@ -21,8 +21,10 @@ import sixfold_events
 from sixfold import errors
 from sixfold.bus import binding
 from sixfold.bus.base import Record
-from sixfold_events import DecodeError, Event, avro, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 SCHEMAS = Path(sixfold_events.__file__).parent / "schemas"
 SHARED_TOPICS = frozenset({"kms.requests", "system.processes", "system.replies", "system.schedule", "system.schemas"})

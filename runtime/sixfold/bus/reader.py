@@ -15,7 +15,6 @@ from typing import Any
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import binding, own_events, validation
 from sixfold.bus.base import (
@@ -34,8 +33,10 @@ from sixfold.bus.base import (
 )
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.concurrency.waits import Wait
-from sixfold_events import DecodeError, Event, cloudevents
-from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
+from sixfold.machine import clock as clocks
+from sixfold_events import DecodeError, Event
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry, UnknownSchemaError
 
 SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
 """Adds the schema of a topic's record to the registry. Raises DecodeError to skip the record, or TemporaryError."""

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from sixfold_events import avro
+from sixfold_events.formats import avro
 
 CACHED_NUMBERS = 8_192
 CACHED_LAYOUTS = 256

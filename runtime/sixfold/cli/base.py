@@ -19,7 +19,6 @@ import structlog
 import typer
 
 from sixfold import catalog as catalogs
-from sixfold import clock as clocks
 from sixfold import released, user_code
 from sixfold.bus import open_bus
 from sixfold.catalog import Catalog
@@ -28,10 +27,11 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UnknownNameError, UsageError
 from sixfold.files import system_file, text_files
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry import logs, tracing
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 if TYPE_CHECKING:
     import httpx
@@ -273,7 +273,7 @@ async def open_gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
 
     Raises UsageError if no gateway uses the data directory.
     """
-    from sixfold.gateway_client import OperatorSignature, open_client
+    from sixfold.network.gateway_client import OperatorSignature, open_client
 
     data_dir = get_settings(ctx).data_dir
     url = system_file.require_gateway_url(data_dir)

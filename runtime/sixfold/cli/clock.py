@@ -6,11 +6,13 @@ from typing import Annotated
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, times, zones
+from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.clock_guard import ClockGuard
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold.network import zones
 
 app = typer.Typer(no_args_is_help=True)
 

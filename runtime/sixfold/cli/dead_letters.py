@@ -22,11 +22,11 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
 from sixfold.process import Process
-from sixfold.worker import dead_letters
-from sixfold.worker.error_groups import ErrorGroups
-from sixfold.worker.handled_letters import Mark
-from sixfold_events import cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures import dead_letters
+from sixfold.worker.failures.error_groups import ErrorGroups
+from sixfold.worker.failures.handled_letters import Mark
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 MAPPING_TOPIC_PREFIX = "lambda."
 """Prefix of the dead-letter topics of event source mappings, whose functions no app declares."""

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from sixfold import bus, capability
-from sixfold.auth import credentials
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog
 from sixfold.concurrency.waits import Wait
 from sixfold.files import state_file
+from sixfold.network import credentials
 
 
 def check_log(data_dir: Path) -> Iterator[Problem]:

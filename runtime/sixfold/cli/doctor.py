@@ -21,9 +21,7 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from sixfold import bus, capability, errors, platform, topics, user_code, zones
-from sixfold import clock as clocks
-from sixfold.auth import credentials
+from sixfold import bus, capability, errors, topics, user_code
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.cli import base, deep_checks, functions, output, progress
@@ -35,14 +33,17 @@ from sixfold.files import system_file
 from sixfold.gateway import attention, function_problems
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.function_status import FunctionStatus
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
+from sixfold.network import credentials, zones
+from sixfold.network.tls import settings as tls_settings
 from sixfold.operations import stores
 from sixfold.process import Process
 from sixfold.supervisor import control, formats, listener, plan
-from sixfold.tls import settings as tls_settings
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
-from sixfold.worker import truncated_inputs
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.takeover import truncated_inputs
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.zones import ZoneReported
 
 FREE_BYTES_MIN = 100_000_000
@@ -232,7 +233,7 @@ def check_certificates(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]
         tls = tls_settings.TlsSettings(certificate_file=system.tls_certificate_file, key_file=system.tls_key_file)
     if not tls.certificate_file:
         return
-    from sixfold.tls import certificates  # slow to import
+    from sixfold.network.tls import certificates  # slow to import
 
     chain = [] if system is None else [certificates.read_served_certificate(data_dir)]
     try:
@@ -390,7 +391,7 @@ class _SystemChecks:
         status = self._status
         if status is None or status.bus_url != self._settings.bus_url or not _has_gateway(status):
             return []
-        from sixfold.gateway_client import OperatorSignature, open_client
+        from sixfold.network.gateway_client import OperatorSignature, open_client
 
         data_dir = self._settings.data_dir
         signature = OperatorSignature(data_dir)

@@ -22,8 +22,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import clock as clocks
-from sixfold import errors, platform, times
+from sixfold import errors
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.bus.base import Bus, BusRejectedError
 from sixfold.cli import base, output
@@ -34,12 +33,14 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform, times
 from sixfold.process import Process
 from sixfold.telemetry import failing_records
 from sixfold.telemetry.outcome_counts import count_outcomes
-from sixfold.worker.pause import PauseReader
+from sixfold.worker.control.pause import PauseReader
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import Blocker, FailingRecord, FunctionReport, ProcessMetricsReported
 
 if TYPE_CHECKING:
@@ -374,8 +375,8 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
         return {}
     import http.client
 
-    from sixfold.auth import credentials, sigv4
-    from sixfold.tls import trust
+    from sixfold.network import credentials, sigv4
+    from sixfold.network.tls import trust
 
     scheme, _, host = system.gateway_url.partition("://")
     secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)

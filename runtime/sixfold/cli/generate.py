@@ -25,16 +25,16 @@ from sixfold.catalog import Catalog
 from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.declaration.topology import Topology
-from sixfold.devtools import asyncapi as asyncapi_document
-from sixfold.devtools import keda, release_controller, topic_module
-from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
+from sixfold.generate import asyncapi as asyncapi_document
+from sixfold.generate import keda, release_controller, topic_module
+from sixfold.generate.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
+from sixfold.operations.search.scan import Budget
+from sixfold.operations.search.topic import Query, TopicSearch
 from sixfold.process import Process
 from sixfold.schema_registry import NotRegisteredError, SchemaUnavailableError, UnusableSchemaError
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
-from sixfold.search.scan import Budget
-from sixfold.search.topic import Query, TopicSearch
 from sixfold_events import DecodeError
 
 

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from sixfold.cli.command import Result, command
-from sixfold.devtools import project
+from sixfold.generate import project
 
 
 @command()

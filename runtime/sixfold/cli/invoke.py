@@ -17,8 +17,8 @@ from sixfold.cli import base, completion, output, topics
 from sixfold.cli.command import Markup, Result, command, styled
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
+from sixfold.operations.replay import invoke as local_invoke
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.worker import runner

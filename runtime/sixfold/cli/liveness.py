@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from sixfold import bus, errors
-from sixfold import clock as clocks
 from sixfold.concurrency import waits
+from sixfold.machine import clock as clocks
 
 CHECK_INTERVAL_S = 1.0
 """Interval between two checks. A command fails if two checks in a row find the process down."""

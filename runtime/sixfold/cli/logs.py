@@ -14,11 +14,12 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from sixfold import clock as clocks
-from sixfold import times, zones
 from sixfold.cli import base, output, topics
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold.network import zones
 from sixfold.supervisor import control, plan, spawn
 from sixfold.telemetry.logs import DIRECTORY, LineFilter, LogFollower, LogLine, list_log_files, read_last_lines
 

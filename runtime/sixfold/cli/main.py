@@ -21,8 +21,9 @@ import typer
 import typer.core
 import typer.main
 
-from sixfold import errors, extras, platform
+from sixfold import errors
 from sixfold.cli import completion
+from sixfold.machine import extras, platform
 
 # A command group that imports each command only when it is called, so that `sixfold --help` is fast.
 

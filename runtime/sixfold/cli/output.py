@@ -22,14 +22,18 @@ from rich.segment import Segment, Segments
 from rich.table import Column, Row, Table
 from rich.text import Text
 
-from sixfold import bus, times
+from sixfold import bus
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
+from sixfold.machine import times
 from sixfold.telemetry.logs import escape_control as escape_control
-from sixfold_events import DecodeError, EventDefinitionError, avro, cloudevents, models, scalars
+from sixfold_events import DecodeError, EventDefinitionError
+from sixfold_events.classes import models
 from sixfold_events.errors import EventDataError
-from sixfold_events.json_dialects import Number
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro, scalars
+from sixfold_events.formats.json_dialects import Number
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 # Formats a record: as a CloudEvent with its event, JSON, Avro or text, otherwise raw. Never raises.
 

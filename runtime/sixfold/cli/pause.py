@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import errors, released, times
+from sixfold import errors, released
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, Bus
 from sixfold.catalog import Catalog
@@ -20,11 +20,13 @@ from sixfold.cli.topics import parse_time_ms
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.machine import times
 from sixfold.operations import grow, rewind
 from sixfold.operations.tables import writer
 from sixfold.process import Process
 from sixfold.user_code import load_catalog_topology
-from sixfold.worker import dead_letters, pause
+from sixfold.worker.control import pause
+from sixfold.worker.failures import dead_letters
 from sixfold_events import Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 

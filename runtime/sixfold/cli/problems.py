@@ -8,13 +8,14 @@ from collections.abc import Sequence
 import msgspec
 import typer
 
-from sixfold import bus, errors, times
-from sixfold import clock as clocks
+from sixfold import bus, errors
 from sixfold.capability import Problem
 from sixfold.catalog import SYSTEM, Catalog
 from sixfold.cli import base, output
 from sixfold.cli.command import Markup
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.system import ProcessMetricsReported
 

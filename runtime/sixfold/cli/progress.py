@@ -14,9 +14,9 @@ from typing import IO, Any, cast
 
 from rich.cells import cell_len, set_cell_size
 
-from sixfold import clock as clocks
 from sixfold.cli import output
 from sixfold.concurrency import waits
+from sixfold.machine import clock as clocks
 
 SILENCE_S = 2.0
 REPEAT_S = 5.0

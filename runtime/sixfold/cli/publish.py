@@ -20,19 +20,22 @@ from rich.syntax import Syntax
 from rich.table import Table
 
 from sixfold import bus, encryption, publisher, released
-from sixfold import clock as clocks
 from sixfold.bus import binding, validation
 from sixfold.cli import base, completion, input_files, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.cli.input_files import InputError
 from sixfold.concurrency.waits import Wait
-from sixfold.devtools.repair import output_files
-from sixfold.devtools.samples import build_sample
 from sixfold.errors import SixfoldError, UnknownNameError, UsageError, unknown_name_error
+from sixfold.machine import clock as clocks
+from sixfold.operations.repair import output_files
+from sixfold.operations.replay.samples import build_sample
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, models
+from sixfold_events import Event, Tombstone
+from sixfold_events.classes import models
 from sixfold_events.errors import EventDataError
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records import cloudevents
 
 CHECKED_BYTES_MAX = 64 * 1024 * 1024
 """Input is held in parts of this size. A longer file is read twice, to check it first; a pipe is checked by parts."""

@@ -20,9 +20,9 @@ from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
-from sixfold.devtools import recording
-from sixfold.devtools import replay as local_replay
 from sixfold.errors import UsageError
+from sixfold.operations.replay import recording
+from sixfold.operations.replay import replay as local_replay
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
 

@@ -29,8 +29,9 @@ from sixfold.schema_registry.settings import (
     from_environment,
     with_url,
 )
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility, field_rules
-from sixfold_events.compatibility import Level
+from sixfold_events import DecodeError, Event, EventDefinitionError
+from sixfold_events.formats import avro, canonical, compatibility, field_rules
+from sixfold_events.formats.compatibility import Level
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegistryClient

@@ -22,9 +22,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import bus, capability, extras, platform, user_code, zones
-from sixfold import clock as clocks
-from sixfold.auth import credentials
+from sixfold import bus, capability, user_code
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
 from sixfold.cli import problems as problem_commands
@@ -32,12 +30,15 @@ from sixfold.cli.command import Markup, Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
+from sixfold.machine import extras, platform
+from sixfold.network import credentials, zones
+from sixfold.network.tls import settings as tls_settings
+from sixfold.network.tls import trust
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor import control, formats, plan, spawn, startup, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
-from sixfold.tls import settings as tls_settings
-from sixfold.tls import trust
 
 if TYPE_CHECKING:
     from sixfold.gateway.function_status import FunctionStatus

@@ -17,17 +17,18 @@ from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools.repair import next_steps, session, unstable_calls
-from sixfold.devtools.repair.corrections import LISTED_MAX
-from sixfold.operations.tables import exporting, importing, kept_exports, writer
+from sixfold.operations import importing
+from sixfold.operations.repair import next_steps, session, unstable_calls
+from sixfold.operations.repair.corrections import LISTED_MAX
+from sixfold.operations.search.rows import search_rows
+from sixfold.operations.search.scan import Budget
+from sixfold.operations.tables import exporting, kept_exports, writer
 from sixfold.process import Process, tune_gc, tune_gc_for_backlog
-from sixfold.search.rows import search_rows
-from sixfold.search.scan import Budget
 from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
 from sixfold.user_code import load_catalog_topology, load_functions
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 
 app = typer.Typer(
     help="Read, export and import the tables and open windows of your functions. They need not run.",

@@ -7,7 +7,7 @@ import typer
 from sixfold.cli import base
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.errors import UsageError
-from sixfold.tls import trust
+from sixfold.network.tls import trust
 
 app = typer.Typer(no_args_is_help=True, help="Certificates of the gateway.", epilog="Example:  sixfold tls ca")
 

@@ -17,8 +17,7 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, released, times, user_code
-from sixfold import clock as clocks
+from sixfold import bus, released, user_code
 from sixfold import topics as required
 from sixfold.bus import has_changelogs, reader
 from sixfold.catalog import Catalog
@@ -27,14 +26,16 @@ from sixfold.cli.command import Markup, Result, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as planner
 from sixfold.topics.plan import TopicPlan, TopicStep
 
 if TYPE_CHECKING:
-    from sixfold.search.scan import Gap
-    from sixfold.search.topic import Query
+    from sixfold.operations.search.scan import Gap
+    from sixfold.operations.search.topic import Query
 
 
 def parse_start(text: str) -> bus.Start:
@@ -372,8 +373,8 @@ def tail(
 
     Example:  sixfold tail git.pushed --from latest --follow
     """
-    from sixfold.search import scan
-    from sixfold.search import topic as search
+    from sixfold.operations.search import scan
+    from sixfold.operations.search import topic as search
 
     follow = follow or start == "latest"
     if follow and (until or offsets or is_key_partitioned or timeout_s is not None):
@@ -438,7 +439,7 @@ async def _follow(
     process: Process, topic: str, start: bus.Start, query: Query, count: int | None
 ) -> AsyncGenerator[bus.Record]:
     """Yields the matches of `query` as they arrive. Reports the first value of each kind that it cannot test."""
-    from sixfold.search.topic import Matcher
+    from sixfold.operations.search.topic import Matcher
 
     event_bus = process.require_bus()
     matcher = Matcher(process, query)
@@ -463,8 +464,8 @@ async def _search(
     process: Process, spec: bus.TopicSpec, query: Query, count: int | None, timeout_s: float | None
 ) -> AsyncGenerator[bus.Record]:
     """Yields the existing matches of `query`. Then reports what it did not cover, unless it only listed the topic."""
-    from sixfold.search.scan import Budget
-    from sixfold.search.topic import Query, TopicSearch
+    from sixfold.operations.search.scan import Budget
+    from sixfold.operations.search.topic import Query, TopicSearch
 
     budget = Budget(process.clock, math.inf if timeout_s is None else timeout_s)
     search = TopicSearch(process, spec, query, budget)

@@ -11,11 +11,11 @@ from sixfold.bus.base import BusRejectedError
 from sixfold.cli import base, completion, functions, output, schema, topics
 from sixfold.cli.command import Markup, Result, View, command, styled
 from sixfold.errors import unknown_name_error
+from sixfold.operations.search.scan import Gap
+from sixfold.operations.search.trace import FunctionInfo, Tracer
+from sixfold.operations.search.tree import Node
 from sixfold.process import Process
-from sixfold.search.scan import Gap
-from sixfold.search.trace import FunctionInfo, Tracer
-from sixfold.search.tree import Node
-from sixfold.worker import output_topics
+from sixfold.worker.processing import output_topics
 
 _DEPTH_MAX = 20
 """Deeper lines are not indented further, but show their depth."""

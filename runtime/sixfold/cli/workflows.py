@@ -11,11 +11,12 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import clock as clocks
-from sixfold import errors, times, user_code
+from sixfold import errors, user_code
 from sixfold.cli import base, output, topics
 from sixfold.cli.command import Result, View, command, styled, table
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold.workflows import client, store, timeline
 from sixfold.workflows.failures import OperatorRequiredError

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Self, overload
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher, topics
 from sixfold.bus import reader
 from sixfold.bus.base import (
@@ -31,13 +30,15 @@ from sixfold.client import topic_reader
 from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.invocation import request_reply
+from sixfold.machine import clock as clocks
 from sixfold.state import queries
 from sixfold.workflows import client as workflow_client
 from sixfold.workflows.client import Resumption, RunHandle, WorkflowClient
 from sixfold.workflows.declaration import Workflow
-from sixfold_events import AnyEvent, Event, cloudevents
-from sixfold_events.event import require_event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import AnyEvent, Event
+from sixfold_events.classes.event import require_event
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
 
 if TYPE_CHECKING:

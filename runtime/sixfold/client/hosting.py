@@ -21,7 +21,7 @@ from sixfold.process import Process
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.telemetry import logs
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
 
 _START_POLL_INTERVAL_S = 0.02
@@ -162,8 +162,9 @@ async def _run_functions(
     process: Process, functions: Sequence[AnyFunction], events: Sequence[type[Event]]
 ) -> AsyncIterator[Callable[[], None]]:
     """Starts `functions`, and yields the function for `Client.check`. At the end, waits for their current work."""
-    from sixfold.worker import executor, runner
-    from sixfold.worker.settings import DEFAULT
+    from sixfold.worker import runner
+    from sixfold.worker.calls import executor
+    from sixfold.worker.control.settings import DEFAULT
 
     await runner.create_topics(process.require_bus(), functions, events=events)
     running = await process.resources.get(runner.RunningFunctions)

@@ -11,10 +11,11 @@ from sixfold.bus import binding, reader
 from sixfold.bus.base import Bus, Record
 from sixfold.declaration import handler_types
 from sixfold.declaration.functions import Function
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, is_event_class, plain
-from sixfold_events.event import EVENT_CLASS_HINT
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events import DecodeError, is_event_class
+from sixfold_events.classes.event import EVENT_CLASS_HINT
+from sixfold_events.records import plain
+from sixfold_events.records.type_registry import TypeRegistry
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.resolver import SchemaResolver

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 WAIT_S = 10.0
 """How long a call first waits for the others to end, and how long new ones may start if they have not."""

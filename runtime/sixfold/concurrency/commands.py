@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from sixfold import platform
+from sixfold.machine import platform
 
 OUTPUT_BYTES_MAX = 4000
 _SIGNAL_NAMES = {signal_number.value: signal_number.name for signal_number in signal.Signals}

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Self
 
-from sixfold.clock import Clock
+from sixfold.machine.clock import Clock
 
 OUTCOME_WAIT_S = 15.0
 """How long a button or a short command waits for its outcome. A worker may need five seconds to find a retry topic."""

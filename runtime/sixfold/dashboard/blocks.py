@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from sixfold import times
+from sixfold.machine import times
 
 TEXT_CHARS_MAX = 200_000
 """Maximum length of a `Text` that `text` creates."""

@@ -10,14 +10,14 @@ from typing import Annotated
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import extras, platform
-from sixfold.auth import credentials
 from sixfold.cli import base, output
 from sixfold.cli.command import Result
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
 from sixfold.files import private_files, system_file
+from sixfold.machine import clock as clocks
+from sixfold.machine import extras, platform
+from sixfold.network import credentials
 from sixfold.supervisor import control
 
 

@@ -11,7 +11,7 @@ from sixfold.dashboard.blocks import Action, Cell, Note, Time, Tone, link, short
 from sixfold.dashboard.panel import View
 from sixfold.dashboard.records import DeadLetterStore
 from sixfold.declaration.functions import AnyFunction
-from sixfold.worker.dead_letters import DeadLetter, ListedDeadLetter
+from sixfold.worker.failures.dead_letters import DeadLetter, ListedDeadLetter
 
 
 class _Button(NamedTuple):

@@ -21,7 +21,8 @@ from sixfold import capability
 from sixfold.catalog import Catalog
 from sixfold.concurrency.waits import OUTCOME_WAIT_S, poll
 from sixfold.dashboard.blocks import Action, Cell, Note, Page, Tone
-from sixfold.gateway.aws import account, protocols
+from sixfold.gateway import aws_protocols as protocols
+from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.gateway.dashboard_routes import DashboardContext

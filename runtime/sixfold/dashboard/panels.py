@@ -15,7 +15,6 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import TopicPartition, TopicSpec
@@ -44,12 +43,13 @@ from sixfold.gateway.attention import describe_error
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus, find_last_reports
 from sixfold.gateway.problems import Problem
+from sixfold.machine import clock as clocks
+from sixfold.operations.search.trace import FunctionInfo
 from sixfold.process import Process
-from sixfold.search.trace import FunctionInfo
 from sixfold.state import queries
 from sixfold.telemetry import failing_records, logs
-from sixfold.worker import dead_letters
-from sixfold.worker.dead_letters import MESSAGE_CHARS_MAX, ListedDeadLetter
+from sixfold.worker.failures import dead_letters
+from sixfold.worker.failures.dead_letters import MESSAGE_CHARS_MAX, ListedDeadLetter
 from sixfold_events.types.system import FunctionReport
 
 FUNCTIONS_PER_S = 40

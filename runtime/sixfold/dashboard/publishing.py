@@ -14,10 +14,12 @@ from sixfold.bus.base import NewRecord, Position
 from sixfold.dashboard.blocks import Action
 from sixfold.dashboard.panel import View
 from sixfold.declaration.functions import is_reserved_topic
-from sixfold.devtools import samples
 from sixfold.gateway import events_api
 from sixfold.gateway.problems import Problem
-from sixfold_events import DecodeError, Event, json_format, models
+from sixfold.operations.replay import samples
+from sixfold_events import DecodeError, Event
+from sixfold_events.classes import models
+from sixfold_events.formats import json_format
 
 SOURCE = "/dashboard"
 PROMPT = "Data, as JSON"

@@ -19,7 +19,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.worker import dead_letters
+from sixfold.worker.failures import dead_letters
 
 RECORDS_MAX = 50
 PARTITIONS_MAX = 64

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.bus.base import TopicSpec
 from sixfold.cli import topics as topic_commands
 from sixfold.dashboard import records
@@ -24,9 +24,10 @@ from sixfold.dashboard.blocks import (
     shorten,
 )
 from sixfold.dashboard.panel import View
-from sixfold.search import scan, topic
-from sixfold.search.trace import FunctionInfo, Tracer
-from sixfold.search.tree import Node
+from sixfold.machine import times
+from sixfold.operations.search import scan, topic
+from sixfold.operations.search.trace import FunctionInfo, Tracer
+from sixfold.operations.search.tree import Node
 
 SEARCH_TIMEOUT_S = 10.0
 TRACE_TIMEOUT_S = 20.0

@@ -23,8 +23,6 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from sixfold import errors
-from sixfold.auth import sigv4
-from sixfold.auth.credentials import Principal
 from sixfold.dashboard import panels, tokens
 from sixfold.dashboard.blocks import Note, Page
 from sixfold.dashboard.panel import TEXT_CHARS_MAX, Click, Panel, View, load_panels
@@ -34,6 +32,8 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
+from sixfold.network import sigv4
+from sixfold.network.credentials import Principal
 from sixfold.supervisor import control
 
 STREAMS_MAX = 64

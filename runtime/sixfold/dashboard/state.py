@@ -11,10 +11,10 @@ from sixfold.dashboard import records
 from sixfold.dashboard.blocks import Block, Field, Note, Search, Table, Time, link, shorten
 from sixfold.dashboard.panel import View
 from sixfold.declaration.functions import TIMERS_TABLE
+from sixfold.operations.search import tree
+from sixfold.operations.search.rows import search_rows
+from sixfold.operations.search.scan import Budget
 from sixfold.process import Process
-from sixfold.search import tree
-from sixfold.search.rows import search_rows
-from sixfold.search.scan import Budget
 from sixfold.state import queries, timers
 from sixfold.state.queries import TableInfo
 

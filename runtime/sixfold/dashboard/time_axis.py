@@ -6,8 +6,8 @@ import bisect
 import itertools
 from collections.abc import Iterable
 
-from sixfold import times
 from sixfold.dashboard.blocks import Bar, Time
+from sixfold.machine import times
 
 BREAK_MS_MIN = 2_000
 BREAK_FACTOR = 10

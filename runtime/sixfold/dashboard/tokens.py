@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from sixfold import base64url
+from sixfold.network import base64url
 
 Purpose = Literal["ticket", "session"]
 LIFETIME_S: dict[Purpose, int] = {"ticket": 120, "session": 12 * 3600}

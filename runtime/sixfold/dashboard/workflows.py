@@ -7,21 +7,22 @@ import collections
 from collections.abc import Awaitable, Callable, Sequence
 from typing import get_args
 
-from sixfold import clock as clocks
-from sixfold import encryption, errors, times
+from sixfold import encryption, errors
 from sixfold.dashboard import blocks, publishing, records
 from sixfold.dashboard.blocks import Bar, Block, Cell, Link, Note, Page, Status, Table, Time, Tone, Track, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.dashboard.time_axis import TimeAxis
 from sixfold.gateway import events_api
 from sixfold.gateway.problems import Problem
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.workflows import client, store, timeline
 from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold.workflows.store import RunInfo
 from sixfold.workflows.timeline import Span
-from sixfold_events import json_format
 from sixfold_events.errors import EventDataError
+from sixfold_events.formats import json_format
 
 NAME = "workflows"
 RUNS_MAX = 50

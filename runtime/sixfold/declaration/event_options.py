@@ -15,8 +15,9 @@ from typing import Any, NamedTuple, get_args
 from sixfold.bus.base import Record
 from sixfold.declaration import code_digest, handler_types, topic_patterns
 from sixfold.declaration.handler_types import Annotation
-from sixfold_events import Event, Tombstone, is_event_class, keys, models, plain
-from sixfold_events.event import (
+from sixfold_events import Event, Tombstone, is_event_class
+from sixfold_events.classes import models
+from sixfold_events.classes.event import (
     Key,
     format_key,
     get_encrypted_fields,
@@ -25,6 +26,7 @@ from sixfold_events.event import (
     list_paths,
     read_path,
 )
+from sixfold_events.records import keys, plain
 from sixfold_events.types.system import ScheduleFired
 
 Classes = tuple[type[Event], ...]

@@ -24,7 +24,8 @@ import msgspec
 
 from sixfold.declaration import filters
 from sixfold.declaration.filters import Pattern, PatternError
-from sixfold_events import models, plain
+from sixfold_events.classes import models
+from sixfold_events.records import plain
 
 _TEXT = "text"
 _NUMBER = "a number"

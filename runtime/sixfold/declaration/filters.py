@@ -32,7 +32,10 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus.base import Record
-from sixfold_events import DecodeError, Event, cloudevents, json_format, models
+from sixfold_events import DecodeError, Event
+from sixfold_events.classes import models
+from sixfold_events.formats import json_format
+from sixfold_events.records import cloudevents
 
 # The pattern language. Patterns are compiled once into closures.
 # A pattern is a JSON object. All its fields must match. The array of a field lists alternatives, of which at least one

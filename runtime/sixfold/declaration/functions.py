@@ -1,7 +1,7 @@
 """`@function` and `Function`: a handler with what it consumes, emits and guarantees.
 
 A `Function` is frozen data and can still be called like its handler. `@function` registers it nowhere: `app.py` groups
-functions, `worker/worker.py` runs them, and `worker/retry.py` decides about failed records. This module also defines
+functions, `worker/worker.py` runs them, and `worker/failures/retry.py` decides about failed records. This module also defines
 the classes of the options, such as `Batch` and `Retry`, and rejects declarations that contradict themselves.
 """
 
@@ -26,15 +26,11 @@ from sixfold.declaration import event_options, filter_types, filters, handler_ty
 from sixfold.declaration.event_options import Broadcast, KeyFunction, NewKey
 from sixfold.declaration.handler_types import accepts_arguments
 from sixfold.declaration.window_specs import Spec
-from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, models, plain
-from sixfold_events.event import (
-    EVENT_CLASS_HINT,
-    EventDefinitionError,
-    Key,
-    get_encrypted_fields,
-    list_paths,
-)
-from sixfold_events.options import reject_unknown
+from sixfold_events import AnyEvent, Event, Tombstone, is_event_class
+from sixfold_events.classes import models
+from sixfold_events.classes.event import EVENT_CLASS_HINT, EventDefinitionError, Key, get_encrypted_fields, list_paths
+from sixfold_events.classes.options import reject_unknown
+from sixfold_events.records import plain
 from sixfold_events.types.system import ScheduleFired
 
 
@@ -416,9 +412,9 @@ class Function[**P, R]:
     state by key, such an event stops the worker. Set it where an untrusted publisher could stop the function this
     way."""
     extension: Callable[[Any], Any] | None = None
-    """Creates the object that handles records in place of `handler`; see `worker/extension.py`."""
+    """Creates the object that handles records in place of `handler`; see `worker/processing/extension.py`."""
     background: Callable[[Any, Any, Any], Any] | None = None
-    """Creates the work that each worker does beside the handler; see `worker/background.py`."""
+    """Creates the work that each worker does beside the handler; see `worker/control/background.py`."""
     awaits: tuple[AnyFunction, ...] = ()
     """A timer fires only after these functions have handled what their topics held at its due time."""
     has_small_buffers: bool = False
@@ -445,7 +441,7 @@ class Function[**P, R]:
 
     @property
     def parks_keys(self) -> bool:
-        """Whether the records of a slow key can stay in the log (`worker/parking.py`)."""
+        """Whether the records of a slow key can stay in the log (`worker/fetching/parking.py`)."""
         return self.ordering == "key" and self.batch is None
 
     @property
@@ -533,7 +529,7 @@ class Function[**P, R]:
 
     @functools.cached_property
     def foreign_topics(self) -> dict[str, bool]:
-        """Whether a topic with one of `INTERNAL_TOPIC_SUFFIXES` belongs to no function; see `worker/foreign_topics.py`."""
+        """Whether a topic with one of `INTERNAL_TOPIC_SUFFIXES` belongs to no function; see `worker/control/foreign_topics.py`."""
         return {}
 
     def _is_excluded(self, topic: str) -> bool:

@@ -21,8 +21,9 @@ from sixfold import errors
 from sixfold.bus import own_events
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
-from sixfold_events import Event, models
-from sixfold_events.event import Key
+from sixfold_events import Event
+from sixfold_events.classes import models
+from sixfold_events.classes.event import Key
 from sixfold_events.types.system import ScheduleFired
 
 _Writers = dict[str, frozenset[str]]

@@ -9,9 +9,9 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 
 _POLL_INTERVAL_S = 0.005
 _POLL_INTERVAL_MAX_S = 0.1

@@ -13,7 +13,8 @@ import stat
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from sixfold import errors, platform
+from sixfold import errors
+from sixfold.machine import platform
 
 
 class PrivateFileError(errors.UsageError):

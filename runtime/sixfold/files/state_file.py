@@ -23,13 +23,13 @@ from sixfold.files import json_checksum, private_files
 RUNTIME: tuple[str, ...] = (
     "sixfold.bus.kafka.state.store:FILE_STATE",
     "sixfold.clock_guard:FILE",
-    "sixfold.auth.credentials:RECORD",
+    "sixfold.network.credentials:RECORD",
     "sixfold.state.journal:CONTAINER_ENDS",
     "sixfold.state.journal:PARTITIONS",
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",
-    "sixfold.zones:HOME_FILE",
-    "sixfold.tls.settings:CA_SECRET",
+    "sixfold.network.zones:HOME_FILE",
+    "sixfold.network.tls.settings:CA_SECRET",
 )
 """`module:attribute` of the runtime's own state files."""
 

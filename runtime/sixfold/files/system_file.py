@@ -10,7 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import errors, kubernetes, platform
+from sixfold import errors
+from sixfold.machine import kubernetes, platform
 
 DATA_DIR = Path(".sixfold")
 BUS_URL = "embedded:"

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from sixfold.auth.credentials import Principal
     from sixfold.gateway.routes import Gateway, Route
+    from sixfold.network.credentials import Principal
 
 __all__ = ["Gateway", "Principal", "Route"]
 

@@ -19,18 +19,19 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors, zones
-from sixfold.auth.credentials import Verifier
+from sixfold import capability, errors
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
 from sixfold.declaration.functions import AnyFunction
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import SAFE_METHODS, Authentication
-from sixfold.gateway.aws import protocols
 from sixfold.gateway.guard import Guard
 from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.gateway.signed_requests import SignatureAuthenticator
+from sixfold.network import zones
+from sixfold.network.credentials import Verifier
 from sixfold.process import Process
 from sixfold_events.errors import EventDataError
 

@@ -14,8 +14,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from sixfold import capability, errors, zones
-from sixfold import clock as clocks
+from sixfold import capability, errors
 from sixfold.capability import Problem, WorkStatus
 from sixfold.catalog import Catalog
 from sixfold.concurrency.tasks import cancel_and_wait
@@ -23,6 +22,8 @@ from sixfold.gateway import function_problems
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dead_letter_counter import DeadLetterCounter
 from sixfold.gateway.function_monitor import FunctionMonitor
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.supervisor import control
 

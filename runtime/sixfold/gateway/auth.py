@@ -13,15 +13,15 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sixfold.auth import sigv4
-from sixfold.auth.credentials import Principal, Verifier
 from sixfold.bus.base import BusUnavailableError
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway import problems
-from sixfold.gateway.aws import protocols
 from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import PasswordCheck
 from sixfold.gateway.signed_requests import SignatureAuthenticator, is_presigned, to_problem
+from sixfold.network import sigv4
+from sixfold.network.credentials import Principal, Verifier
 
 HEADER_BYTES_MAX = 32 * 1024
 """Maximum size of all headers. nginx also accepts 32 KiB (four buffers of 8)."""

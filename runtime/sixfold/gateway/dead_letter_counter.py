@@ -15,8 +15,8 @@ from sixfold.declaration.functions import HANDLED_SUFFIX, AnyFunction
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.function_status import find_last_reports
 from sixfold.process import Process
-from sixfold.worker import dead_letters
-from sixfold.worker.error_groups import ErrorGroups
+from sixfold.worker.failures import dead_letters
+from sixfold.worker.failures.error_groups import ErrorGroups
 
 CACHE_TTL_S = 2.0
 _COUNT_AGE_S_MAX = 30.0

@@ -21,18 +21,22 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import bus, encryption, publisher, released, zones
-from sixfold import clock as clocks
+from sixfold import bus, encryption, publisher, released
 from sixfold.catalog import Catalog
 from sixfold.errors import AmbiguousTypeError, UnknownNameError, ambiguous_type_error, unknown_name_error
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import Gateway, Route
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.schema_registry import RegistryError, SchemaUnavailableError, resolver
-from sixfold_events import DecodeError, Event, cloudevents, json_format, models
+from sixfold_events import DecodeError, Event
+from sixfold_events.classes import models
 from sixfold_events.errors import EventDataError
-from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
+from sixfold_events.formats import json_format
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry, UnknownSchemaError
 
 PATH = "/events"
 STRUCTURED = "application/cloudevents+json"

@@ -15,7 +15,6 @@ import msgspec
 import structlog
 
 from sixfold import bus, errors
-from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.catalog import Catalog
@@ -31,9 +30,10 @@ from sixfold.gateway.function_status import (
     find_last_reports,
 )
 from sixfold.gateway.oldest_records import OldestRecordTimes
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry import handler_metrics
-from sixfold.worker.pause import PauseReader
+from sixfold.worker.control.pause import PauseReader
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator, Sequence
 
-from sixfold import times
 from sixfold.capability import Problem, WorkStatus
 from sixfold.declaration import key_by
 from sixfold.gateway.dead_letter_counter import WaitingLetters
 from sixfold.gateway.function_status import FunctionStatus, is_lasting
+from sixfold.machine import times
 from sixfold.supervisor.control import ProcessStatus
 from sixfold.telemetry import failing_records
 from sixfold_events.types.system import Blocker, FailingRecord

@@ -18,17 +18,17 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp
 
-from sixfold.auth import credentials
 from sixfold.bus.base import Bus, ClusterChangedError
 from sixfold.catalog import SYSTEM, Catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import app, server
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Endpoint, Gateway, Route
+from sixfold.network import credentials
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
 from sixfold.supervisor import control, entrypoint, listener
 from sixfold.telemetry.metrics import NO_PROGRESS
-from sixfold.tls import settings as tls_settings
 
 LIVENESS_PATH = "/livez"
 READINESS_PATH = "/readyz"
@@ -52,7 +52,7 @@ class FunctionServer:
         `replaced_url` is that of a server that ends before this one starts.
         """
         if (tls := tls_settings.read({})).certificate_file:
-            from sixfold.tls import certificates  # slow to import
+            from sixfold.network.tls import certificates  # slow to import
 
             certificates.read_chain(tls)
         if token_file := credentials.get_dashboard_token_file():

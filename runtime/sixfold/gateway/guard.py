@@ -5,10 +5,10 @@ from __future__ import annotations
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.permissions import DecisionCheck
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
+from sixfold.network.credentials import Principal
 
 
 class Guard:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from sixfold.gateway.problems import Problem
-from sixfold.tls import settings as tls_settings
+from sixfold.network.tls import settings as tls_settings
 
 _HOST_CHARS_MAX = 255
 

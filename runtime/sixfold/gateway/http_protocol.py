@@ -7,9 +7,9 @@ import collections
 
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from sixfold import clock as clocks
 from sixfold.gateway import auth
 from sixfold.gateway.routes import BODY_TIMEOUT_S
+from sixfold.machine import clock as clocks
 
 # For the request line and separators, in addition to the headers.
 _HEAD_BYTES_MAX = auth.HEADER_BYTES_MAX + 16 * 1024

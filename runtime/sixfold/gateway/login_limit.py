@@ -17,12 +17,12 @@ from typing import NamedTuple
 import structlog
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import clock as clocks
-from sixfold.auth import sigv4
 from sixfold.gateway import auth, problems
-from sixfold.gateway.aws import protocols
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.signed_requests import is_presigned
+from sixfold.machine import clock as clocks
+from sixfold.network import sigv4
 
 FAILURES_MAX = 20
 """Number of failures after which the limit applies."""

@@ -16,15 +16,16 @@ import structlog
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from sixfold import clock as clocks
-from sixfold import errors, zones
-from sixfold.auth.credentials import Principal
+from sixfold import errors
 from sixfold.catalog import Catalog
 from sixfold.gateway import function_status, report_retention
 from sixfold.gateway.attention import AttentionList
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Gateway, Route
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
+from sixfold.network.credentials import Principal
 from sixfold.supervisor import control
 from sixfold.telemetry import handler_metrics, metrics
 from sixfold.topics import REPORTS

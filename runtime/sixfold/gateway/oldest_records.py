@@ -10,9 +10,9 @@ import asyncio
 import contextlib
 from collections.abc import Collection, Mapping
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, TopicPartition
+from sixfold.machine import clock as clocks
 
 PARTITIONS_MAX = 64
 """Partitions read per check. Further ones are read in the next checks."""

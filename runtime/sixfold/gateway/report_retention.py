@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import REPORTS

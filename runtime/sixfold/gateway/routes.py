@@ -11,10 +11,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sixfold.auth.credentials import Principal
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.permissions import Declaration
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 

@@ -17,20 +17,21 @@ import structlog
 import uvicorn
 from starlette.types import ASGIApp
 
-from sixfold import capability, zones
-from sixfold import clock as clocks
+from sixfold import capability
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import tls_port
 from sixfold.gateway.app import create_app
 from sixfold.gateway.http_protocol import BoundedProtocol, create_protocol_class
 from sixfold.gateway.login_limit import LoginLimit
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint, listener, plan
-from sixfold.tls import settings as tls_settings
 
 if TYPE_CHECKING:
-    from sixfold.tls.certificates import ServerCertificates
+    from sixfold.network.tls.certificates import ServerCertificates
 
 ACCEPT_PAUSE_S = 0.001
 """Wait after each accepted connection: the event loop's shortest wait, and ten times what a gateway needs to wake
@@ -104,7 +105,7 @@ async def serve(
         app = capability.resolve_shared("zone_forwarding").AcceptForwarded(app)
     certificates = None
     if has_tls:
-        from sixfold.tls.certificates import ServerCertificates  # slow to import
+        from sixfold.network.tls.certificates import ServerCertificates  # slow to import
 
         certificates = ServerCertificates(tls, process.data_dir, local_url, process.clock)
         app = tls_port.RequireTls(app, plain_paths)

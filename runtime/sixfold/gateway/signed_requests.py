@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from starlette.types import Message, Receive, Scope
 
-from sixfold import clock as clocks
-from sixfold.auth import sigv4
-from sixfold.auth.credentials import Principal, Verifier
-from sixfold.gateway.aws import protocols
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX, BODY_TIMEOUT_S, SignedCallback, Signer
+from sixfold.machine import clock as clocks
+from sixfold.network import sigv4
+from sixfold.network.credentials import Principal, Verifier
 
 BUFFERED_BYTES_MAX = 64 * 1024 * 1024
 """Maximum total size of buffered request bodies whose signatures are not verified yet; enough for eight of the

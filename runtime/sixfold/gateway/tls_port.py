@@ -12,11 +12,11 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from sixfold.concurrency.descriptors import wait_until_ready
-from sixfold.gateway.aws import protocols
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway.problems import Problem
 
 if TYPE_CHECKING:
-    from sixfold.tls.certificates import ServerCertificates
+    from sixfold.network.tls.certificates import ServerCertificates
 
 _HANDSHAKE_RECORD = b"\x16"
 """First byte of every TLS connection (RFC 8446, section 5.1)."""

@@ -12,7 +12,10 @@ import msgspec
 from sixfold.bus.base import Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.effects import BatchEffects, Effects
-from sixfold_events import DecodeError, avro, cloudevents, is_event, json_format, models, originals, plain
+from sixfold_events import DecodeError, is_event
+from sixfold_events.classes import models
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records import cloudevents, originals, plain
 
 OPEN_FORMATS = ("json", "cloudevents")
 """The formats in which an event can have members that its schema lacks."""

@@ -11,8 +11,10 @@ from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import AnyFunction, is_reserved_topic
 from sixfold.invocation import handled_values
 from sixfold.invocation.effects import Effects
-from sixfold_events import Tombstone, is_event_class, plain, plain_encoding, unset_fields
-from sixfold_events.cloudevents import Payload
+from sixfold_events import Tombstone, is_event_class
+from sixfold_events.classes import unset_fields
+from sixfold_events.records import plain, plain_encoding
+from sixfold_events.records.cloudevents import Payload
 
 
 class UndeclaredEmitError(errors.DeclarationError):

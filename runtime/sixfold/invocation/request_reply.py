@@ -8,13 +8,13 @@ counts. Replies to a client that no longer runs are never read.
 
 from __future__ import annotations
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher, topics
 from sixfold.bus.base import (
     NewRecord,
     Record,
 )
-from sixfold_events import cloudevents
+from sixfold.machine import clock as clocks
+from sixfold_events.records import cloudevents
 from sixfold_events.types.system import RequestFailed
 
 HEADER = "sixfold_replyto"

@@ -25,7 +25,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.state import windows
 from sixfold.state.table import Table
 from sixfold.state.window_store import UnreadRowError
-from sixfold_events.event import KeyValue
+from sixfold_events.classes.event import KeyValue
 
 
 class Portal:

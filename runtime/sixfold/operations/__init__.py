@@ -1,1 +1,1 @@
-"""What an operator does to functions and stored data: rewind, grow and measure."""
+"""What an operator does to functions and stored data: search, replay, repair, rewind, grow and measure."""

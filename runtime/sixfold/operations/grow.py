@@ -22,8 +22,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import errors, times, topics
+from sixfold import errors, topics
 from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import (
     Bus,
@@ -39,14 +38,17 @@ from sixfold.concurrency.waits import Wait
 from sixfold.declaration import key_by
 from sixfold.declaration.event_options import Broadcast, NewKey
 from sixfold.declaration.functions import INTERNAL_TABLES, NAMED_TIMERS_TABLE, AnyFunction
-from sixfold.operations import rewind
-from sixfold.operations.tables import importing, row_store, splitting, writer
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold.operations import importing, rewind
+from sixfold.operations.tables import row_store, splitting, writer
 from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, unfinished_error
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.state.partitioners import Growth, Partitioners
-from sixfold.worker import changes, key_by_offsets, pause
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.control import pause
+from sixfold.worker.failures.dead_letters import DeadLetters
+from sixfold.worker.takeover import changes, key_by_offsets
 from sixfold_events import Event
 
 _GUIDE = "docs/guides/co-partitioning.md shows how to build the state again"

@@ -10,7 +10,7 @@ from sixfold.bus.base import Bus, TopicPartition
 from sixfold.bus.offset_metadata import Finished
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.failures.dead_letters import DeadLetters
 
 
 class _Original(NamedTuple):

@@ -18,7 +18,6 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import EARLIEST, Bus, OffsetAndMetadata, Offsets, TopicPartition
@@ -27,13 +26,16 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 from sixfold.operations import repeated_letters
 from sixfold.operations.tables import exporting, kept_exports, row_store, writer
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
 from sixfold.state.declarations import PLAIN_TABLE
 from sixfold.state.rows import IMPORTED_KEY
 from sixfold.topics import TICKS, list_uses
-from sixfold.worker import changes, dead_letters, pause, topic_monitor
+from sixfold.worker.control import pause, topic_monitor
+from sixfold.worker.failures import dead_letters
+from sixfold.worker.takeover import changes
 from sixfold.workflows.functions import WorkflowFunction
 
 Target = Literal["earliest", "latest", "committed", "remaining"] | int | datetime.datetime

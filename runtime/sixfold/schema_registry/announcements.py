@@ -5,7 +5,7 @@ the old and the new version of an application can read each other's events. A re
 reads the new announcements.
 
 Sixfold's own events are not announced, because their schemas are installed with it, or are in the record itself
-(`sixfold_events.embedded_schema`).
+(`sixfold_events.formats.embedded_schema`).
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ import os
 import weakref
 from collections.abc import Iterable
 
-from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, NewRecord, UnknownTopicError
 from sixfold.bus.reader import TopicView
+from sixfold.machine import clock as clocks
 from sixfold.schema_registry import topic_format
-from sixfold_events import Event, avro, canonical, cloudevents, keys
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import Event
+from sixfold_events.formats import avro, canonical
+from sixfold_events.records import cloudevents, keys
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import SchemaAnnounced
 
 _announced: weakref.WeakKeyDictionary[Bus, set[type[Event]]] = weakref.WeakKeyDictionary()

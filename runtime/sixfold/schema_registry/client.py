@@ -21,11 +21,12 @@ from typing import Any, NamedTuple, Self
 import httpx
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import system_file
-from sixfold.gateway_client import OperatorSignature
+from sixfold.machine import clock as clocks
+from sixfold.network.gateway_client import OperatorSignature
+from sixfold.network.tls import trust
 from sixfold.schema_registry import (
     IncompatibleError,
     NotRegisteredError,
@@ -35,8 +36,7 @@ from sixfold.schema_registry import (
     UnusableSchemaError,
 )
 from sixfold.schema_registry.settings import EMBEDDED, EMBEDDED_PATH, RegistrySettings
-from sixfold.tls import trust
-from sixfold_events import canonical, conversion, references
+from sixfold_events.formats import canonical, conversion, references
 from sixfold_events.types.schema_registry import SchemaReference
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"

@@ -16,7 +16,8 @@ import msgspec
 from sixfold import errors
 from sixfold.schema_registry import NotRegisteredError
 from sixfold.schema_registry.settings import SubjectStrategy, format_subject_name
-from sixfold_events import Event, canonical, compatibility
+from sixfold_events import Event
+from sixfold_events.formats import canonical, compatibility
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import (  # it imports httpx, which few commands need

@@ -14,19 +14,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors, schema_registry
 from sixfold.bus import own_events
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, topic_format, topic_schemas
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
 from sixfold.topics import filter_user_types
-from sixfold_events import DecodeError, Event, avro, canonical, keys, protobuf_format
-from sixfold_events.event import Format
-from sixfold_events.type_registry import (
+from sixfold_events import DecodeError, Event
+from sixfold_events.classes.event import Format
+from sixfold_events.formats import avro, canonical, protobuf_format
+from sixfold_events.records import keys
+from sixfold_events.records.type_registry import (
     SchemaConflictError,
     SchemaKey,
     UnknownRulesError,

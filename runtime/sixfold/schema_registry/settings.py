@@ -9,9 +9,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from sixfold import addresses, errors, kubernetes
+from sixfold import errors
 from sixfold.files import text_files
-from sixfold_events import canonical
+from sixfold.machine import kubernetes
+from sixfold.network import addresses
+from sixfold_events.formats import canonical
 
 EMBEDDED = "embedded:"
 """The registry of the running gateway, used with the bootstrap credential."""

@@ -11,7 +11,8 @@ import asyncio
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
-from sixfold_events import Event, avro
+from sixfold_events import Event
+from sixfold_events.formats import avro
 
 SAMPLE_RECORDS = 10
 READ_TIMEOUT_S = 5.0

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
-from sixfold_events import Event, avro, canonical, conversion, keys
-from sixfold_events.event import get_encrypted_fields
+from sixfold_events import Event
+from sixfold_events.classes.event import get_encrypted_fields
+from sixfold_events.formats import avro, canonical, conversion
+from sixfold_events.records import keys
 
 if TYPE_CHECKING:
     from sixfold.schema_registry.client import RegistryClient, SubjectVersion

@@ -18,7 +18,7 @@ from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, EventTypes, FunctionDefinitionError, format_callable, is_async
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Cursor, Parameters, Result
-from sixfold.worker.call_limits import CallLimit
+from sixfold.worker.calls.call_limits import CallLimit
 from sixfold_events import AnyEvent, Tombstone
 
 __all__ = ["Inbox", "InboxEntry", "Outbox", "OutboxEvent"]

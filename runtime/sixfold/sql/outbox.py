@@ -9,16 +9,16 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.declaration.functions import AnyFunction, EventTypes, Opener, function
 from sixfold.invocation.context import Context
 from sixfold.invocation.dry_run_mode import check_outbox_use
+from sixfold.machine import clock as clocks
 from sixfold.sql import stored_events
 from sixfold.sql.database import OUTBOX_TABLE, Cursor
 from sixfold.sql.relay import RETRY_INTERVAL, OpenDatabase, Relay
 from sixfold.telemetry import tracing
-from sixfold_events.event import get_key
+from sixfold_events.classes.event import get_key
 from sixfold_events.types.system import ScheduleFired
 
 

@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.backoff import Backoff
+from sixfold.machine import clock as clocks
 from sixfold.sql.database import Begin
 from sixfold.sql.row_publisher import describe_error
 

@@ -22,13 +22,13 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors, topics
 from sixfold.bus import is_same_log
 from sixfold.concurrency.repeat_filter import RepeatFilter, remove_values
 from sixfold.concurrency.tasks import race
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.sql import outbox_table
 from sixfold.sql.database import BINDING_TABLE, OUTBOX_TABLE, Begin, Cursor

@@ -22,9 +22,11 @@ from sixfold.sql import stored_events
 from sixfold.sql.outbox_table import Row
 from sixfold.sql.stored_events import StoredEvent
 from sixfold.telemetry import logs
-from sixfold_events import Event, Tombstone, avro, cloudevents, keys
+from sixfold_events import Event, Tombstone
+from sixfold_events.classes.event import get_encrypted_fields
 from sixfold_events.errors import DecodeError
-from sixfold_events.event import get_encrypted_fields
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents, keys
 
 CLOCK_SKEW_MS = 10_000
 """How much the clocks of two relays may differ."""

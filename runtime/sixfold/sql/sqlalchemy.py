@@ -23,7 +23,7 @@ from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
 from sixfold.sql import database, inbox, outbox
 from sixfold.sql.database import Begin, Cursor, Parameters, Result, Transaction
-from sixfold.worker.call_limits import CallLimit
+from sixfold.worker.calls.call_limits import CallLimit
 from sixfold_events import AnyEvent, Tombstone
 
 if TYPE_CHECKING:

@@ -18,10 +18,13 @@ import structlog
 from msgspec.structs import replace
 
 from sixfold import errors
-from sixfold_events import Event, Tombstone, avro, cloudevents, embedded_schema, json_format, keys, models, unset_fields
-from sixfold_events.conversion import Converter
+from sixfold_events import Event, Tombstone
+from sixfold_events.classes import models, unset_fields
+from sixfold_events.classes.event import get_encrypted_fields, require_event
 from sixfold_events.errors import DecodeError, EventDataError
-from sixfold_events.event import get_encrypted_fields, require_event
+from sixfold_events.formats import avro, embedded_schema, json_format
+from sixfold_events.formats.conversion import Converter
+from sixfold_events.records import cloudevents, keys
 
 
 class StoredRecord(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -25,8 +25,9 @@ from sixfold.bus.partitioner import NULL_KEY_PARTITION
 from sixfold.declaration.functions import BY_KEY_SUFFIX, NAMED_TIMERS_TABLE
 from sixfold.outcomes import RecordKeyError
 from sixfold.row_codec import RowValueError
-from sixfold_events import cloudevents, is_event, plain
-from sixfold_events.event import NULL_KEY_NAME, find_key_text, get_key
+from sixfold_events import is_event
+from sixfold_events.classes.event import NULL_KEY_NAME, find_key_text, get_key
+from sixfold_events.records import cloudevents, plain
 
 FIRST_CLAIMS = 8
 _SHOWN_MAX = 100

@@ -11,18 +11,19 @@ from typing import Any, Literal, NamedTuple, overload
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import PARTITIONERS
 from sixfold.declaration.event_options import Broadcast
 from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
+from sixfold.machine import clock as clocks
 from sixfold.row_codec import RowValueError
 from sixfold.state import windows
 from sixfold.state.ownership import list_possible_keys, to_key_text
 from sixfold.state.table import Table
-from sixfold_events import Event, models
-from sixfold_events.event import KeyValue
+from sixfold_events import Event
+from sixfold_events.classes import models
+from sixfold_events.classes.event import KeyValue
 from sixfold_events.types.system import FunctionReport
 
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sixfold import row_codec
-from sixfold_events import models
+from sixfold_events.classes import models
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 """It differs in each process, for example in the text of a validator."""

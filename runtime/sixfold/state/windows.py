@@ -44,9 +44,10 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, SpecOf, Tumbling
+from sixfold.machine import times
 from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import Overlay
 from sixfold.state.ownership import Owner, to_key_text
@@ -59,7 +60,7 @@ from sixfold.state.window_store import (
     WindowChanges,
     parse_index_key,
 )
-from sixfold_events.event import NULL_KEY_NAME, KeyValue
+from sixfold_events.classes.event import NULL_KEY_NAME, KeyValue
 
 __all__ = [
     "DUE_RANGE",

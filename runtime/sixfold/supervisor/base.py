@@ -8,7 +8,7 @@ import random
 import socket
 from collections.abc import Callable, Mapping, Sequence
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.supervisor import control, plan, spawn
 from sixfold.supervisor.child import Child, ChildState, RestartPolicy
 from sixfold.telemetry import logs

@@ -17,15 +17,15 @@ from typing import Any
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.concurrency import commands
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold.process import WorkerState
 from sixfold.supervisor import control, entrypoint, spawn, startup, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
-from sixfold.worker import settings
+from sixfold.worker.control import settings
 
 # The state machine of a process, and the wait before a crashed one is restarted. Free of I/O.
 

@@ -16,9 +16,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from sixfold import errors, platform
-from sixfold.clock import Clock
-from sixfold.supervisor import process_memory, process_tree
+from sixfold import errors
+from sixfold.machine import platform, process_memory, process_tree
+from sixfold.machine.clock import Clock
 from sixfold.supervisor.child import Child
 
 LIMIT_VARIABLE = "SIXFOLD_MEMORY_LIMIT_BYTES"

@@ -19,9 +19,10 @@ from typing import Literal, Protocol
 import msgspec
 import structlog
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import platform
 
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
 """`plan` adds the processes that are new since the start to the list, without starting them."""

@@ -17,18 +17,18 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus, supports_static_membership
 from sixfold.bus.base import Bus, ClusterChangedError, FatalBusError, TopicSpec
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.machine import clock as clocks
 from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.supervisor import control, startup
 from sixfold.supervisor.member_names import reserve_member_name
 from sixfold.supervisor.supervisor_channel import GRACE_S, SupervisorChannel
 from sixfold.telemetry import logs, tracing
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""

@@ -21,8 +21,9 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import capability, extras, platform
+from sixfold import capability
 from sixfold.catalog import Catalog, load_catalog
+from sixfold.machine import extras, platform
 from sixfold.supervisor import fork_channel, spawn, startup
 from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs

@@ -11,7 +11,8 @@ import json
 import socket
 from collections.abc import Iterator
 
-from sixfold import addresses, errors
+from sixfold import errors
+from sixfold.network import addresses
 
 _BACKLOG = 1024
 _HEALTH_TIMEOUT_S = 2.0

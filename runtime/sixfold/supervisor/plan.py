@@ -13,14 +13,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import extras, services
+from sixfold import services
 from sixfold.capability import Capability, load_services, resolve
 from sixfold.catalog import Catalog, load_catalog, load_functions
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import extras
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import spawn
-from sixfold.tls import settings as tls_settings
 
 HOST = "127.0.0.1"
 PORT = 6480

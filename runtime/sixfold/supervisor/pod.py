@@ -21,9 +21,9 @@ from typing import Self
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError
 from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.machine import clock as clocks
 from sixfold.process import WorkerState
 from sixfold.supervisor import container_memory, control
 from sixfold.supervisor.child import Child, ChildEvent, ChildState

@@ -26,8 +26,8 @@ from typing import NamedTuple, Protocol, Self
 import msgspec
 import structlog
 
-from sixfold import platform
 from sixfold.concurrency.tasks import shield
+from sixfold.machine import platform
 from sixfold.supervisor import startup
 from sixfold.supervisor.fork_channel import LENGTH, Channel
 

@@ -16,9 +16,7 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, clock_guard, errors, zones
-from sixfold import clock as clocks
-from sixfold.auth import credentials
+from sixfold import bus, clock_guard, errors
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST
 from sixfold.capability import discover, load_services, resolve, resolve_shared
@@ -27,6 +25,8 @@ from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials, zones
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_role
@@ -34,7 +34,7 @@ from sixfold.supervisor.base import Supervisor, stop_in_order
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.zone_role import Role
 from sixfold.telemetry import logs
-from sixfold.worker import start_offsets
+from sixfold.worker.control import start_offsets
 from sixfold_events.types.zones import ZoneSyncRequested
 
 BUS_WAIT_S = 30.0
@@ -219,7 +219,7 @@ class SystemSupervisor(Supervisor):
 
     def _prepare_tls(self) -> None:
         """Checks the gateway's certificate, and writes the files that its clients trust before any of them starts."""
-        from sixfold.tls import certificates  # slow to import
+        from sixfold.network.tls import certificates  # slow to import
 
         settings = self._settings
         if not zones.get_first_home_url():

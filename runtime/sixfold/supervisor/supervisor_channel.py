@@ -18,8 +18,8 @@ import socket
 import threading
 from collections.abc import Callable, MutableMapping
 
-from sixfold import clock as clocks
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold.process import WorkerState
 from sixfold.supervisor import startup
 

@@ -16,8 +16,10 @@ from pathlib import Path
 import sixfold_events.types
 from sixfold import bus, topics
 from sixfold.bus import own_events
-from sixfold_events import DecodeError, Event, avro, cloudevents, is_event_class
-from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
+from sixfold_events import DecodeError, Event, is_event_class
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry, UnknownSchemaError
 from sixfold_events.types.system import SchemaAnnounced
 
 _REDO_TOPIC = "volume.redo"

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from sixfold.tls import settings as tls_settings
+from sixfold.network.tls import settings as tls_settings
 from sixfold_events.types.zones import ZoneSyncRequested
 
 Reconcile = Callable[[Sequence[ZoneSyncRequested]], Awaitable[list[str]]]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import times
+from sixfold.machine import times
 from sixfold.telemetry import logs
 from sixfold_events.types.system import FailingRecord, FunctionReport
 

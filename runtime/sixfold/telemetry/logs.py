@@ -25,11 +25,11 @@ from typing import Any, BinaryIO, NamedTuple
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.repeat_filter import remove_values
+from sixfold.machine import clock as clocks
 from sixfold.telemetry import log_limit
-from sixfold_events import models
+from sixfold_events.classes import models
 
 # Reading log files: the last lines of several processes sorted by time, and new lines.
 

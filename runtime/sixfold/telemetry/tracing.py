@@ -21,7 +21,7 @@ import msgspec
 import structlog
 
 from sixfold.bus.base import NewRecord, Record
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, SpanContext, TracerProvider

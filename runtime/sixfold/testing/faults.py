@@ -22,14 +22,14 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Self, cast
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError, BusUnavailableError, Consumer, NewRecord, Position, Record, TopicPartition
 from sixfold.concurrency.backoff import Backoff
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.context import BatchContext, Context
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.worker import Worker
 
 TURNS_MAX = 50

@@ -34,7 +34,6 @@ from typing import Any, Self, cast, overload
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.app import App, list_functions
 from sixfold.bus import open_bus, reader
@@ -52,6 +51,7 @@ from sixfold.declaration.functions import (
 )
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import FunctionResources, ResourceError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.schema_registry.settings import RegistrySettings
@@ -60,14 +60,15 @@ from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.topics import TICKS, collect_required_topics, resolve_event_settings
-from sixfold.worker import runner, topic_monitor
-from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
-from sixfold.worker.settings import DEFAULT, WorkerSettings
+from sixfold.worker import runner
+from sixfold.worker.control import topic_monitor
+from sixfold.worker.control.settings import DEFAULT, WorkerSettings
+from sixfold.worker.failures.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.worker import Worker
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import AnyEvent, Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed
 
 LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, round_s=0.002, drain_s=2.0)

@@ -25,11 +25,11 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus
 from sixfold.bus.embedded import Settings
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 START_S = 1415811600.0
 """Unix time at which the clocks of tests start: 12 November 2014."""

@@ -31,8 +31,9 @@ from sixfold.declaration.functions import (
 from sixfold.declaration.topic_patterns import has_wildcard
 from sixfold.declaration.topology import Topology
 from sixfold.errors import DeclarationError
-from sixfold_events import Event, plain
-from sixfold_events.event import TopicOptions, get_encrypted_fields
+from sixfold_events import Event
+from sixfold_events.classes.event import TopicOptions, get_encrypted_fields
+from sixfold_events.records import plain
 from sixfold_events.types.system import ProcessMetricsReported, RequestFailed, ScheduleFired, SchemaAnnounced
 
 REPORTS = TopicSpec(

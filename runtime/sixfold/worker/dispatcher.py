@@ -21,22 +21,24 @@ from sixfold.declaration.key_by import KeyByFunction
 from sixfold.process import Process
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
-from sixfold.worker import executor, queues, retry
-from sixfold.worker.batch_processor import BatchProcessor
+from sixfold.worker.calls import executor
+from sixfold.worker.calls.rate_limiter import RateLimiter
 from sixfold.worker.committer import Committer
-from sixfold.worker.event_time.processor import TimeOrderedProcessor, TimeOrderedThreadProcessor
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.event_time.triggers import Triggers
-from sixfold.worker.extension import Extension, ExtensionProcessor
-from sixfold.worker.key_by_processor import KeyByProcessor
-from sixfold.worker.key_limits import LimitedProcessor, LimitedQueueSet
+from sixfold.worker.failures import retry
+from sixfold.worker.ordering import queues
+from sixfold.worker.ordering.queues import DelayedQueues
 from sixfold.worker.partition import OutputValidator, Partition
-from sixfold.worker.processor import Processor
-from sixfold.worker.queues import DelayedQueues
-from sixfold.worker.rate_limiter import RateLimiter
-from sixfold.worker.record_processor import RecordProcessor
-from sixfold.worker.repeatable_processor import RepeatableProcessor
-from sixfold.worker.settings import WorkerSettings
-from sixfold.worker.thread_processor import ThreadProcessor, takes_runs
+from sixfold.worker.processing.batch_processor import BatchProcessor
+from sixfold.worker.processing.event_time_processor import TimeOrderedProcessor, TimeOrderedThreadProcessor
+from sixfold.worker.processing.extension import Extension, ExtensionProcessor
+from sixfold.worker.processing.key_by_processor import KeyByProcessor
+from sixfold.worker.processing.key_limits import LimitedProcessor, LimitedQueueSet
+from sixfold.worker.processing.processor import Processor
+from sixfold.worker.processing.record_processor import RecordProcessor
+from sixfold.worker.processing.repeatable_processor import RepeatableProcessor
+from sixfold.worker.processing.thread_processor import ThreadProcessor, takes_runs
 
 PROBATION_S = 10.0
 """After a crash, how long an interrupted record waits for other calls to end, and then how long it runs alone."""

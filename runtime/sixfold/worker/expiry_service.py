@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusError, TopicPartition
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.state.rows import compute_rows_bytes
 from sixfold.worker.committer import Committer

@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Self
 
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import errors, platform, publisher, topics, tracebacks, zones
+from sixfold import errors, publisher, topics, tracebacks
 from sixfold.bus.base import (
     Bus,
     BusError,
@@ -39,6 +38,9 @@ from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
+from sixfold.network import zones
 from sixfold.process import REPLACED_CODE, Process, WorkerState, tune_gc
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
@@ -47,11 +49,12 @@ from sixfold.state.journal import Journal
 from sixfold.telemetry import failing_records, handler_metrics
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topics import checks as topic_checks
-from sixfold.worker import retry, start_offsets, topic_monitor
-from sixfold.worker.background import Background
-from sixfold.worker.offset_expiry import OffsetExpiryCheck
-from sixfold.worker.pause import PausedError, PauseReader
-from sixfold.worker.settings import DEFAULT, WorkerSettings
+from sixfold.worker.control import start_offsets, topic_monitor
+from sixfold.worker.control.background import Background
+from sixfold.worker.control.pause import PausedError, PauseReader
+from sixfold.worker.control.settings import DEFAULT, WorkerSettings
+from sixfold.worker.failures import retry
+from sixfold.worker.takeover.offset_expiry import OffsetExpiryCheck
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events import Event
 from sixfold_events.types.system import CountReport, ProcessMetricsReported, SampleReport

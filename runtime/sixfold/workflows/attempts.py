@@ -19,12 +19,13 @@ from sixfold.invocation import unawaited
 from sixfold.invocation.resources import FunctionResources
 from sixfold.invocation.sync_context import Portal
 from sixfold.process import Process
-from sixfold.worker import call_limits, handler_call, retry
-from sixfold.worker.executor import OverdueThreads, WorkerSlot
-from sixfold.worker.extension import WorkerParts
-from sixfold.worker.outage import OutageDetector
+from sixfold.worker.calls import call_limits, handler_call
+from sixfold.worker.calls.executor import OverdueThreads, WorkerSlot
+from sixfold.worker.failures import retry
+from sixfold.worker.failures.outage import OutageDetector
 from sixfold.worker.partition import PartitionState
-from sixfold.worker.processor import to_attempt_error
+from sixfold.worker.processing.extension import WorkerParts
+from sixfold.worker.processing.processor import to_attempt_error
 from sixfold.workflows import failures
 from sixfold.workflows.declaration import AnyStep, AnyWorkflow, encode_any_value
 from sixfold.workflows.history import Failure

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import row_codec
 from sixfold.bus.base import Bus
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.workflows import history, store, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sixfold.workflows import value_types
-from sixfold_events import instances, is_event_class, models
-from sixfold_events.event import get_encrypted_fields
+from sixfold_events import is_event_class
+from sixfold_events.classes import instances, models
+from sixfold_events.classes.event import get_encrypted_fields
 
 _SCALARS = frozenset({type(None), bool, str, bytes})
 _REQUIRED = object()

@@ -11,17 +11,18 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, get_args, overload
 
-from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus import reader as topic_reader
 from sixfold.bus.base import Bus, BusUnavailableError, Position, TopicPartition, UnknownTopicError
+from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
 from sixfold.workflows import failures, inbox, redrive, store, stored_values, timeline
 from sixfold.workflows.failures import RunNotResumableError
 from sixfold.workflows.history import Entry, Failure
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
-from sixfold_events import AnyEvent, Event, cloudevents
+from sixfold_events import AnyEvent, Event
+from sixfold_events.records import cloudevents
 
 if TYPE_CHECKING:
     from sixfold.process import Process

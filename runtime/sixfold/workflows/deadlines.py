@@ -1,6 +1,6 @@
 """Applies the signals and timers of a run in the order of their times, also if they reach the inbox in another order.
 
-A timer enters the inbox only after the router has copied all that came before it (`worker/timer_gate.py`). A signal that
+A timer enters the inbox only after the router has copied all that came before it (`worker/timers/timer_gate.py`). A signal that
 overtakes an earlier timer waits here, until that timer has fired or was cancelled. The ends of children count as signals.
 """
 

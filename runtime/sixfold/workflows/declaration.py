@@ -22,8 +22,10 @@ from sixfold.workflows import determinism, stored_values, value_types
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import VALUE_BYTES_MAX
 from sixfold.workflows.stored_values import Codec
-from sixfold_events import Event, EventDefinitionError, instances, models, plain
-from sixfold_events.event import join_key, read_path
+from sixfold_events import Event, EventDefinitionError
+from sixfold_events.classes import instances, models
+from sixfold_events.classes.event import join_key, read_path
+from sixfold_events.records import plain
 
 RUN_ID_BYTES_MAX = 500
 

@@ -27,9 +27,11 @@ from sixfold.workflows import stored_values, value_types
 from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Step, Workflow, get_event_type
 from sixfold.workflows.functions import list_functions
 from sixfold.workflows.stored_values import Codec
-from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class, models, plain
-from sixfold_events.event import EVENT_CLASS_HINT
-from sixfold_events.options import reject_unknown
+from sixfold_events import AnyEvent, Event, EventDefinitionError, is_event_class
+from sixfold_events.classes import models
+from sixfold_events.classes.event import EVENT_CLASS_HINT
+from sixfold_events.classes.options import reject_unknown
+from sixfold_events.records import plain
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,160}")
 

@@ -15,7 +15,8 @@ from sixfold.bus.base import EARLIEST
 from sixfold.declaration.functions import AnyFunction, Function, Retry
 from sixfold.workflows import inbox, store
 from sixfold.workflows.declaration import AnyWorkflow
-from sixfold_events import Event, cloudevents
+from sixfold_events import Event
+from sixfold_events.records import cloudevents
 
 if TYPE_CHECKING:
     from sixfold.invocation.context import Context

@@ -12,7 +12,7 @@ import msgspec
 
 from sixfold.workflows.history import Failure
 from sixfold_events import Event
-from sixfold_events.event import EventMeta
+from sixfold_events.classes.event import EventMeta
 
 INBOX_SUFFIX = ".inbox"
 STATUS_SUFFIX = ".status"

@@ -14,7 +14,8 @@ from sixfold.workflows.checksum import Checksums, compute_checksums
 from sixfold.workflows.failures import ErrorClasses
 from sixfold.workflows.history import Action, Command, CommandKind, Entry, Waiting
 from sixfold.workflows.loop import Future, Task, WorkflowLoop
-from sixfold_events import Event, models
+from sixfold_events import Event
+from sixfold_events.classes import models
 
 _CANCELLATIONS: dict[CommandKind, CommandKind] = {
     "step": "cancel_step",

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors, outcomes
 from sixfold.bus.base import BusError, Record
 from sixfold.invocation.effects import Effects
-from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.extension import WorkerParts
+from sixfold.machine import clock as clocks
+from sixfold.worker.calls.executor import WorkerSlot
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.run import Results
+from sixfold.worker.processing.extension import WorkerParts
+from sixfold.worker.processing.run import Results
 from sixfold.workflows import failures, history, inbox, store
 from sixfold.workflows.attempts import Attempt
 from sixfold.workflows.cache import ExecutionCache
@@ -23,7 +23,7 @@ from sixfold.workflows.history import Failure
 from sixfold.workflows.inbox import Message
 from sixfold.workflows.scheduler import Scheduler
 from sixfold.workflows.transition import Transition
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 CRASHES_MAX = 3
 """A run becomes stuck if the process died this often while the run's body handled one message."""

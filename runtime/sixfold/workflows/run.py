@@ -28,7 +28,8 @@ from sixfold.workflows.failures import Again, OperatorRequiredError
 from sixfold.workflows.history import STATE_BYTES_MAX, Entry, Failure, escape_surrogates
 from sixfold.workflows.loop import WorkflowLoop, get_current_loop, list_handovers
 from sixfold.workflows.operations import Operations
-from sixfold_events import AnyEvent, Event, models
+from sixfold_events import AnyEvent, Event
+from sixfold_events.classes import models
 
 if TYPE_CHECKING:
     from structlog.typing import FilteringBoundLogger

@@ -11,7 +11,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.context import AsyncResources
 from sixfold.invocation.sync_context import Portal, SyncResources
 from sixfold.process import Process
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 if TYPE_CHECKING:
     from sixfold.workflows.store import Task

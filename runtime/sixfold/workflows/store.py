@@ -25,16 +25,16 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.bus.own_events import UnknownFormatError
 from sixfold.bus.partitioner import select_partition
+from sixfold.machine import clock as clocks
 from sixfold.state import queries
 from sixfold.state.table import Table
 from sixfold.workflows import history
 from sixfold.workflows.history import Entry, Failure, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 TABLE = "sixfold-runs"
 RUN = "run/"

@@ -24,7 +24,7 @@ from sixfold import row_codec
 from sixfold.row_codec import RowTypeError, RowValueError
 from sixfold.workflows import value_types
 from sixfold.workflows.value_types import Types
-from sixfold_events import instances, models
+from sixfold_events.classes import instances, models
 
 _EXTENSION_CODE = 6
 _SCALARS = frozenset({type(None), bool, float, str, bytes})

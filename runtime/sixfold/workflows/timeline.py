@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from sixfold import times
+from sixfold.machine import times
 from sixfold.workflows import history, stored_values
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.store import RunInfo, StoredRun

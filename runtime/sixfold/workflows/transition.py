@@ -20,7 +20,7 @@ from sixfold.invocation.context import Context
 from sixfold.invocation.effects import Effects
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
-from sixfold.worker import retry
+from sixfold.worker.failures import retry
 from sixfold.workflows import deadlines, failures, history, inbox, redrive, repeats, store, unreceived
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import AnyWorkflow, get_event_codec
@@ -31,7 +31,7 @@ from sixfold.workflows.inbox import Message, Parent
 from sixfold.workflows.pending import PendingEntries
 from sixfold.workflows.store import Head, Pending, RunInfo, Task
 from sixfold.workflows.unreceived import UnreceivedSignals
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 
 DUPLICATE_SIGNAL_S = 86400
 """How long a run recognizes a signal that arrives twice."""

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
-from sixfold_events import instances, models
+from sixfold_events.classes import instances, models
 
 _WRAPPERS = (typing.Union, types.UnionType, typing.Final, typing.Required, typing.NotRequired)
 _COLLECTIONS = (list, tuple, set, frozenset)

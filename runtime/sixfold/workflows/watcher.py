@@ -14,8 +14,9 @@ from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, BusError, Record
 from sixfold.concurrency.tasks import shield
 from sixfold.workflows.inbox import STATUS_SUFFIX, StatusChanged, get_status_class
-from sixfold_events import DecodeError, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Subscription:

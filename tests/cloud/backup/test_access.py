@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from tests.cloud.backup.test_backup import DAY_S, System, flip, records, running, set_up
 from tests.support.shifted_clock import ShiftedClock
 
-from sixfold import clock as clocks
-from sixfold.auth import credentials
 from sixfold.bus import Cleanup, TopicSpec, open_bus, reader
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types import iam
 from sixfold_events.types.mysql import DatabaseAccountsSaved, DatabaseDefined

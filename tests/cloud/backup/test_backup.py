@@ -21,13 +21,15 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import errors, times, zones
+from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
 from sixfold.files import system_file
+from sixfold.machine import times
+from sixfold.network import zones
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_events.types.volume import VolumeDurableAdvanced
@@ -46,14 +48,15 @@ from sixfold_functions.backup import (
 )
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.git.client import GitRepositories, git
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.kms import handlers
 from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.serverless.build import installation
-from sixfold_functions.shared import home_files, object_store
 from sixfold_functions.shared.root_key import file_format, root_key
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 from sixfold_functions.shared.root_key.vault import Vault
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.zones import home_files
 from sixfold_functions.volume.protocol import placement
 
 PASSPHRASE = "a passphrase for the backup"

@@ -16,8 +16,8 @@ from tests.support.object_store import MemoryStore
 
 from sixfold_functions.backup import archive
 from sixfold_functions.backup.errors import BackupError
-from sixfold_functions.shared import object_store
 from sixfold_functions.shared.root_key import file_format
+from sixfold_functions.shared.stores import object_store
 
 
 class Server(http.server.ThreadingHTTPServer):

@@ -16,13 +16,13 @@ from tests.cloud.volume.backup import sample_backups
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.backup import cli, restore, settings
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume import client
 from sixfold_functions.volume.backup import archive, snapshots
 from sixfold_functions.volume.protocol import placement

@@ -12,7 +12,7 @@ from tests.cloud.clients import peers
 from tests.cloud.clients.cases import REGION
 from tests.support.pages import Page
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 
 
 def extract_session(page: Page) -> str:

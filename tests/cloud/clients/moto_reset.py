@@ -19,12 +19,12 @@ from sixfold.gateway import Gateway, Route
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_functions.iam.directory import Directory, read_directory
-from sixfold_functions.kms import authorization
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
-from sixfold_functions.kms.engine import open_engine
 from sixfold_functions.kms.operations import lifecycle, table
-from sixfold_functions.kms.signed_requests import build_request
+from sixfold_functions.kms.serve.engine import open_engine
+from sixfold_functions.kms.serve.signed_requests import build_request
 
 PATH = "/moto-api/reset"
 DELETE_ALL_KEYS = "DeleteAllKeys"

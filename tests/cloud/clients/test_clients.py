@@ -25,7 +25,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.client import format_role_arn
-from sixfold_functions.iam.sts import oidc
+from sixfold_functions.iam.tokens import oidc
 
 WEB_IDENTITY = ("AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE")
 INSTALLING = pytest.mark.timeout(900)  # the first time on a machine

@@ -20,7 +20,7 @@ from tests.support.checkout import ROOT
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import capability
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_functions.shared.policy.wildcards import matches
 
 ACCOUNT = "123456789012"

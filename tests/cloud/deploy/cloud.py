@@ -21,11 +21,11 @@ from tests.cloud.clients.cases import REGION, Account
 from tests.cloud.deploy.local_system import System, hooks, run_deploy
 from tests.support.waiting import eventually_sync
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_functions.deploy import model, owners, settings
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.capability import capability as identity
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores.content_store import Owner
 
 Json = dict[str, Any]
 SAMPLE = {"revisionType": "S3", "s3Location": {"bucket": "samples", "key": "app.zip", "bundleType": "zip"}}

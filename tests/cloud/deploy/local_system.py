@@ -21,20 +21,21 @@ from tests.support.system import GatewayServer, run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
 from sixfold.capability import Capability
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.telemetry import logs
 from sixfold_events import Event
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentFinished, DeploymentRequested
-from sixfold_functions.deploy import client, registration, signed_command
+from sixfold_functions.deploy import client
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.entries import ADDRESS_TAG
+from sixfold_functions.deploy.instances import registration, signed_command
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 READY = re.compile(r"^ready$|action=ready\b", re.MULTILINE)
 

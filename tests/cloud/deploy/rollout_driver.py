@@ -8,9 +8,10 @@ import msgspec
 
 from sixfold_events.types import deploy as events
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentSpec, Step, TrafficChangeRequested
-from sixfold_functions.deploy import catalog, model, plan, rollout
+from sixfold_functions.deploy import catalog, model, plan
 from sixfold_functions.deploy.entries import Config, Group, Reference, Selection
 from sixfold_functions.deploy.model import AgentCommand
+from sixfold_functions.deploy.step import rollout
 
 LIMITS = model.Limits(agent_timeout_ms=60_000, grace_ms=1_000)
 FOUR = ("i-1", "i-2", "i-3", "i-4")

@@ -29,16 +29,17 @@ from tests.support.leftovers import is_alive
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import clock as clocks
 from sixfold.files import system_file
+from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
 from sixfold.supervisor import plan, startup, supervisor_channel
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
-from sixfold_functions.deploy import catalog, model, routes, signed_command
+from sixfold_functions.deploy import catalog, model, routes
 from sixfold_functions.deploy.agent import agent, hook_script, service
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
+from sixfold_functions.deploy.instances import signed_command
 from sixfold_functions.deploy.owners import build_deployment_owner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -495,14 +496,15 @@ async def test_the_agent_waits_with_a_small_part_of_the_standard_library_and_the
         "sixfold_functions",
     }
     assert {name for name in loaded if name.startswith("sixfold.")} == {
-        "sixfold.auth",
-        "sixfold.auth.sigv4",
+        "sixfold.machine",
+        "sixfold.network",
+        "sixfold.network.sigv4",
         "sixfold.concurrency",
         "sixfold.concurrency.backoff",
         "sixfold.errors",
         "sixfold.files",
         "sixfold.files.json_checksum",
-        "sixfold.platform",
+        "sixfold.machine.platform",
     }
 
 

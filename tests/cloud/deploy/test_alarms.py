@@ -19,7 +19,8 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold_events.types.deploy import AlarmCheckRequested
-from sixfold_functions.deploy import alarms, handlers
+from sixfold_functions.deploy import handlers
+from sixfold_functions.deploy.task import alarms
 
 ON = "vector(1)"
 OFF = "vector(1) < 0"

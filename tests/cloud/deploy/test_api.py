@@ -23,12 +23,13 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync, wait_for_next_ms
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.deploy import catalog, checks, owners, registration
+from sixfold_functions.deploy import catalog, checks, owners
 from sixfold_functions.deploy.api import revisions, service
-from sixfold_functions.shared import content_store
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.shared.aws import models
+from sixfold_functions.shared.stores import content_store
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from sixfold.errors import SixfoldError
 from sixfold_functions.deploy import client
 from sixfold_functions.deploy.revision import appspec, bundle
 from sixfold_functions.shared import yaml_document
-from sixfold_functions.shared.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
+from sixfold_functions.shared.stores.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
 
 COMPLETE = b"""\
 version: 0.0

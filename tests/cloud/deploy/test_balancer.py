@@ -19,11 +19,13 @@ from tests.support.waiting import eventually
 
 from sixfold.errors import UsageError
 from sixfold_events.types.deploy import DeploymentStepReported, Step, TrafficChangeRequested
-from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.entries import LoadBalancerInfo, Reference, Selection, TagFilter
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import haproxy, service
-from sixfold_functions.deploy.traffic.settings import Balancer
+from sixfold_functions.deploy.traffic import service
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ADDRESSES = {"a": "127.0.7.1", "b": "127.0.7.2", "c": "127.0.7.3"}

@@ -22,12 +22,14 @@ from tests.support import projects
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_events.types.deploy import DeploymentFinished
-from sixfold_functions.deploy import admission, catalog, registration
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.cli import progress
+from sixfold_functions.deploy.instances import registration
+from sixfold_functions.deploy.instances.signed_command import Command
 from sixfold_functions.deploy.revision import sources
-from sixfold_functions.deploy.signed_command import Command
+from sixfold_functions.deploy.start import admission
 from sixfold_functions.git.client import GitRepositories
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

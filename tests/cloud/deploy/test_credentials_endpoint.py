@@ -26,9 +26,9 @@ from tests.support.records import read_all
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials as tokens
-from sixfold_functions.deploy import registration
+from sixfold.network import credentials as tokens
 from sixfold_functions.deploy.agent import login
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.iam.capability import capability as identity
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms

@@ -26,7 +26,7 @@ from sixfold_functions.deploy import catalog, handlers, settings
 from sixfold_functions.deploy.owners import build_deployment_owner
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 FUNCTIONS = (handlers.start, handlers.step, handlers.task)
 

@@ -14,9 +14,9 @@ from unittest import mock
 
 import pytest
 
-from sixfold import clock as clocks
-from sixfold.tls import certificates, trust
-from sixfold.tls.settings import TlsSettings
+from sixfold.machine import clock as clocks
+from sixfold.network.tls import certificates, trust
+from sixfold.network.tls.settings import TlsSettings
 from sixfold_functions.deploy.agent import agent, gateways, role_files
 from sixfold_functions.deploy.agent.gateway_client import (
     Connection,

@@ -20,7 +20,7 @@ from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import hook_script
 from sixfold_functions.deploy.agent.service import get_instance_directory
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap")]
 

@@ -25,7 +25,7 @@ from sixfold_functions.deploy import client
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
-from sixfold_functions.shared.archive import convert, convert_to_zip, unpack
+from sixfold_functions.shared.stores.archive import convert, convert_to_zip, unpack
 
 GROUP = "group-id"
 

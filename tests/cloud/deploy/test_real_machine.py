@@ -24,12 +24,13 @@ from tests.support import programs
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import DeploymentFinished
-from sixfold_functions.deploy import client, registration, signed_command
+from sixfold_functions.deploy import client
+from sixfold_functions.deploy.instances import registration, signed_command
 from sixfold_functions.deploy.revision import bundle
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 MOUNTS = """set -e

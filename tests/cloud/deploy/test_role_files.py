@@ -18,7 +18,7 @@ import httpx
 import pytest
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent import agent, credentials_endpoint, role_files
 from sixfold_functions.deploy.agent.gateway_client import RejectedError, UnauthenticatedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from sixfold_functions.deploy import signed_command
+from sixfold_functions.deploy.instances import signed_command
 
 COMMAND = signed_command.Command(
     command_id="d1/i-1",

@@ -24,9 +24,9 @@ from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, sources
-from sixfold_functions.shared import content_store
-from sixfold_functions.shared.archive import unpack
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.archive import unpack
+from sixfold_functions.shared.stores.content_store import Owner
 
 FILES = {
     "web-1/": (stat.S_IFDIR | 0o700, b""),

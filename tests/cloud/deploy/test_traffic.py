@@ -31,9 +31,10 @@ from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequested
-from sixfold_functions.deploy import catalog, client, fleet, model
+from sixfold_functions.deploy import catalog, client, model
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.instances import fleet
 from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import haproxy
 from sixfold_functions.iam import client as iam
 
 pytestmark = [

@@ -17,14 +17,15 @@ from tests.cloud.deploy.local_system import System, hooks, run_deploy
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
-from sixfold_functions.deploy import registration, routes, signed_command
+from sixfold_functions.deploy import routes
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.deploy.instances import registration, signed_command
 from sixfold_functions.deploy.owners import build_deployment_owner
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 HOOK = hooks(AfterInstall='echo ran >> "$INSTANCE_ROOT/count"')

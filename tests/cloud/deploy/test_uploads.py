@@ -27,8 +27,8 @@ from sixfold_functions.deploy import catalog, model, retention
 from sixfold_functions.deploy.api import s3 as api
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.revision import sources, uploads
-from sixfold_functions.shared import content_store, garbage_collection
 from sixfold_functions.shared.aws import s3 as wire
+from sixfold_functions.shared.stores import content_store, garbage_collection
 
 pytestmark = pytest.mark.slow
 

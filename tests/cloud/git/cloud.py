@@ -17,10 +17,10 @@ from tests.cloud.deploy.local_system import run_deploy
 from tests.cloud.git.git_client import Git
 from tests.support import lambda_handlers
 
-from sixfold.auth import credentials
 from sixfold.aws_lambda import lambda_function
 from sixfold.capability import Capability
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold_events import Event
 from sixfold_functions.aws_lambda.capability import capability as lambda_capability
 from sixfold_functions.git.capability import capability

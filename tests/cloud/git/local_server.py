@@ -17,13 +17,13 @@ from unittest import mock
 from tests.support.checkout import ROOT
 from tests.support.system import run_gateway
 
-from sixfold.auth import credentials
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, TopicPartition, TopicSpec
 from sixfold.capability import Capability
+from sixfold.network import credentials
 from sixfold.process import Process
-from sixfold_events import cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.git import GitCatalogChanged, GitPushed
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import routes

@@ -28,7 +28,7 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.unique_ids import NO_PRINCIPAL
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api import service
-from sixfold_functions.git.review import approval_rules
+from sixfold_functions.git.model import approval_rules
 from sixfold_functions.shared.aws import models
 
 PAGE = Page(ROOT / "docs" / "services" / "codecommit-api.md")

@@ -14,11 +14,11 @@ from tests.cloud.git.cloud import Cloud
 from tests.framework.cli.commands import Sixfold
 from tests.support import projects
 
-from sixfold.auth import credentials
 from sixfold.errors import SixfoldError
+from sixfold.network import credentials
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import catalog
-from sixfold_functions.git.review.entries import PULL_REQUESTS
+from sixfold_functions.git.model.entries import PULL_REQUESTS
 from sixfold_functions.git.storage.repositories import GitRepositories
 
 URL = "http://127.0.0.1:6480"

@@ -16,8 +16,8 @@ from tests.cloud.git.git_client import Git, GitFailedError
 from tests.support.pages import ROOT, Page
 
 from sixfold_events.types.git import GitPushed
-from sixfold_functions.git import lfs_check
 from sixfold_functions.git.client import GitRepositories
+from sixfold_functions.git.commits import lfs_check
 
 pytestmark = pytest.mark.slow
 

@@ -17,21 +17,23 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold.bus.base import Bus, Cleanup, NewRecord, TopicSpec
-from sixfold.clock import Clock, SystemClock
 from sixfold.clock_guard import ClockGuard
+from sixfold.machine.clock import Clock, SystemClock
 from sixfold.process import IncompleteViewError, Process
 from sixfold.publisher import Publisher
 from sixfold.testing import ManualClock
 from sixfold_events import Tombstone
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.git import NO_COMMIT, GitCatalogChanged, GitPushed
 from sixfold_events.types.pipeline import PipelineStatusChanged
-from sixfold_functions.git import catalog, object_database, pruner
+from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitCommandError, GitRepositories, RepositoryBusyError
-from sixfold_functions.git.review import entries, pull_requests
+from sixfold_functions.git.maintenance import pruner
+from sixfold_functions.git.model import entries
+from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import packing, pruning
-from sixfold_functions.shared import content_store
+from sixfold_functions.git.storage import object_database, packing, pruning
+from sixfold_functions.shared.stores import content_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 

@@ -16,12 +16,12 @@ from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
-from sixfold.clock import SystemClock
 from sixfold.files.state_file import DamagedFileError
+from sixfold.machine.clock import SystemClock
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.maintenance import RepositoryMaintenance
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.maintenance.maintenance import RepositoryMaintenance
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.transport import pkt_line
 

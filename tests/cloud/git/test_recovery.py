@@ -14,7 +14,7 @@ from sixfold.capability import Problem
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.git import checks
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.review.pull_requests import find_last_pusher
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sixfold_functions.git import reflog
+from sixfold_functions.git.storage import reflog
 from sixfold_functions.git.transport import pkt_line
 
 ZERO = reflog.NO_COMMIT

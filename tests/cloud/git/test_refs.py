@@ -10,9 +10,9 @@ import pytest
 from tests.cloud.git.git_client import Git
 
 from sixfold.bus.base import Bus
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.push_events import PushEventPublisher
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.storage import packing
 from sixfold_functions.git.storage import repositories as storage
 

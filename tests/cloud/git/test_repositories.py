@@ -19,8 +19,8 @@ from tests.framework.cli.commands import Sixfold
 from tests.support.waiting import eventually
 
 from sixfold.bus.base import Bus
-from sixfold.clock import SystemClock
 from sixfold.clock_guard import ClockGuard
+from sixfold.machine.clock import SystemClock
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git.client import GitRepositories, RepositoryBusyError
 from sixfold_functions.git.settings import GitSettings

@@ -26,9 +26,9 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 from typer.testing import CliRunner
 
-from sixfold.auth import credentials
 from sixfold.cli.main import app
-from sixfold.gateway_client import Signature
+from sixfold.network import credentials
+from sixfold.network.gateway_client import Signature
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
@@ -36,7 +36,7 @@ from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api.pull_requests import save
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.review import entries, statuses
+from sixfold_functions.git.model import entries, statuses
 
 pytestmark = pytest.mark.slow
 

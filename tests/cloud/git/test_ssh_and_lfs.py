@@ -32,20 +32,21 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold import zones
 from sixfold.bus.base import BusUnavailableError
-from sixfold.clock import SystemClock
 from sixfold.files import system_file
 from sixfold.gateway import login_limit
+from sixfold.machine.clock import SystemClock
+from sixfold.network import zones
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.git import catalog, settings
 from sixfold_functions.git.capability import capability
 from sixfold_functions.git.client import GitRepositories, LfsObjectError
-from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
+from sixfold_functions.git.model.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
-from sixfold_functions.shared import content_store, home_files
 from sixfold_functions.shared.catalog import Kind
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import Owner
+from sixfold_functions.shared.zones import home_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
 both_ways = pytest.mark.parametrize("way", ["http", "ssh"])

@@ -18,8 +18,8 @@ from tests.support import leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
 from sixfold.bus.base import Bus
+from sixfold.network import credentials
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.settings import MIB, GitSettings
 from sixfold_functions.git.transport import pkt_line, smart_http

@@ -8,13 +8,12 @@ import pytest
 from tests.support.records import read_all
 from tests.support.system import run_system
 
-from sixfold import zones
-from sixfold.auth import credentials
-from sixfold_functions.deploy import registration
+from sixfold.network import credentials, zones
 from sixfold_functions.deploy.capability import capability as deploy
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.iam import agent_credentials
 from sixfold_functions.iam.capability import capability as iam
-from sixfold_functions.shared import home_files
+from sixfold_functions.shared.zones import home_files
 
 
 @pytest.mark.slow

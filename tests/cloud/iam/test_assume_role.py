@@ -11,7 +11,7 @@ from tests.cloud.iam import principals
 from tests.cloud.iam.principals import ALLOW_ALL, call, rejected
 from tests.cloud.kms.local_system import ISSUER, System
 
-from sixfold_functions.iam import development_issuer
+from sixfold_functions.iam.tokens import development_issuer
 
 DENIED = ("AccessDenied", 403)
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -13,20 +13,21 @@ from tests.cloud.kms.local_system import CAPABILITIES
 from tests.support import buses
 from tests.support.records import read_all
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.auth import credentials
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.gateway.app import create_app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import admin, api_call, development_issuer, directory
+from sixfold_functions.iam import admin, api_call, directory
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
+from sixfold_functions.iam.tokens import development_issuer
 from sixfold_functions.iam.topics import TOPICS
 from sixfold_functions.shared.aws import endpoint
 from sixfold_functions.shared.root_key import root_key

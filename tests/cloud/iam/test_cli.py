@@ -23,8 +23,9 @@ import sixfold_functions
 from sixfold.cli.main import app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
-from sixfold_functions.iam import development_issuer, policy_check
+from sixfold_functions.iam import policy_check
 from sixfold_functions.iam.directory import format_issuer_arn, read_directory
+from sixfold_functions.iam.tokens import development_issuer
 from sixfold_functions.shared.policy import condition_keys
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

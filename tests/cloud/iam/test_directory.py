@@ -22,7 +22,8 @@ from sixfold.testing import ManualClock
 from sixfold_events.types.iam import PolicyChanged, RoleDefined, UserChanged
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import Directory, InvalidEntryError, format_policy_arn, format_role_arn
-from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
+from sixfold_functions.iam.sts import jwks_fetcher
+from sixfold_functions.iam.tokens import oidc, sessions
 
 DISCOVERY = "/.well-known/openid-configuration"
 KEYS = "/keys"

@@ -14,7 +14,7 @@ from tests.cloud.iam.tokens import NOW_S, URL, TestIssuer, b64
 from tests.support.examples import examples
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam.sts import oidc
+from sixfold_functions.iam.tokens import oidc
 
 ES256 = TestIssuer("ES256")
 

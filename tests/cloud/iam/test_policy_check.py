@@ -16,7 +16,7 @@ from sixfold_functions.iam.api import service as iam_service
 from sixfold_functions.iam.api.operation import OperationRequest
 from sixfold_functions.iam.directory import Directory
 from sixfold_functions.iam.sts import service as sts_service
-from sixfold_functions.kms import declarations
+from sixfold_functions.kms.access import declarations
 from sixfold_functions.kms.operations import table
 from sixfold_functions.pipeline.api.service import CODEPIPELINE
 from sixfold_functions.serverless.api.service import LAMBDA

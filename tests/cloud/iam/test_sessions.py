@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.support.examples import examples
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 
 KEYS = sessions.SessionKeys(b"s" * 32, b"t" * 32)
 SESSION = sessions.Session(

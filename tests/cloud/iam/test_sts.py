@@ -23,9 +23,9 @@ from tests.support.http_clients import NO_CERTIFICATES
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold.auth import credentials as files
-from sixfold_functions.iam import development_issuer
+from sixfold.network import credentials as files
 from sixfold_functions.iam.client import format_role_arn
+from sixfold_functions.iam.tokens import development_issuer
 
 ASSUME_PARAMETERS = {"RoleArn": format_role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -31,7 +31,7 @@ from typer.testing import CliRunner
 
 from sixfold.cli.main import app
 from sixfold.dashboard import tokens
-from sixfold.gateway_client import Signature
+from sixfold.network.gateway_client import Signature
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.kms import KmsCallsRecorded
 from sixfold_functions.git import credential_helper, settings

@@ -12,10 +12,10 @@ from tests.cloud.iam.principals import ALLOW_ALL, call, rejected
 from tests.cloud.kms.local_system import ISSUER, System
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import Credentials, StsError, assume_role
 from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
 from sixfold_functions.iam.sts.service import TokenReplayCache
+from sixfold_functions.iam.tokens import development_issuer
 
 DENIED = ("AccessDenied", 403)
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from sixfold_functions.iam.sts import oidc
+from sixfold_functions.iam.tokens import oidc
 
 NOW_S = 1_790_000_000
 URL = "https://login.example.com"

@@ -19,11 +19,11 @@ from tests.support.system import run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold.auth import credentials
 from sixfold.bus.base import Bus, Record
 from sixfold.capability import Capability
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import TICKS
@@ -31,7 +31,6 @@ from sixfold_events import Event
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.aws_lambda.capability import capability as lambda_capability
-from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.admin import register_issuer
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.capability import capability as identity_capability
@@ -41,6 +40,7 @@ from sixfold_functions.iam.client import (
     fetch_operator_credentials,
     read_directory,
 )
+from sixfold_functions.iam.tokens import development_issuer
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms_capability
 from sixfold_functions.kms.client import KmsClient

@@ -9,7 +9,7 @@ import pytest
 from tests.cloud.kms.test_import_material import MATERIAL, build_import
 from tests.cloud.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
-from sixfold_functions.kms.condition_keys import REQUEST_CONDITION_KEYS, build_spec_condition_keys
+from sixfold_functions.kms.access.condition_keys import REQUEST_CONDITION_KEYS, build_spec_condition_keys
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.shared.policy import condition_keys
 

@@ -22,11 +22,11 @@ from tests.support import buses
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold.auth import credentials
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
 from sixfold.catalog import Catalog
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import AuditRecordAppended, KeyReplied

@@ -19,9 +19,9 @@ from tests.cloud.kms.test_operations import DOMAIN, Kms
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import kbkdf
+from sixfold_functions.kms.keys import key_store
 
 VECTORS = json.loads((Path(__file__).parent / "blob_v1_vectors.json").read_text())
 KEY = bytes(range(32))

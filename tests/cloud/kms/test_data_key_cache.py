@@ -13,7 +13,8 @@ from tests.support.waiting import eventually
 from sixfold import errors
 from sixfold.bus.base import BusUnavailableError
 from sixfold.testing import ManualClock
-from sixfold_functions.kms import data_key_cache, routes
+from sixfold_functions.kms import routes
+from sixfold_functions.kms.keys import data_key_cache
 from sixfold_functions.kms.routes import BatchPublisher
 
 CONTEXT = {"topic": "payments"}

@@ -19,14 +19,14 @@ from tests.support import buses
 from tests.support.system import load_quick_functions, run_workers
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KeyChanged
 from sixfold_events.types.system import ScheduleFired
-from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.client import KmsError
 from sixfold_functions.kms.crypto import ciphertext
+from sixfold_functions.kms.keys import epochs, key_store
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.shared.root_key import file_format, root_key, vault
 from sixfold_functions.shared.root_key.file_format import PlaintextHeader

@@ -31,7 +31,7 @@ from sixfold.testing import simulation
 from sixfold.testing.harness import Harness, LocalKeys
 from sixfold.worker import runner
 from sixfold_events import DecodeError, EncryptedValue
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.kms import field_encryption
 

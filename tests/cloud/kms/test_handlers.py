@@ -21,10 +21,11 @@ from sixfold.bus.base import BusUnavailableError
 from sixfold.publisher import Publisher, create_record
 from sixfold_events.types.kms import AliasChanged, KeyReplied, KeyRequested
 from sixfold_functions.iam.client import Credentials
-from sixfold_functions.kms import signed_requests, topics
+from sixfold_functions.kms import topics
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.engine import open_engine
+from sixfold_functions.kms.serve import signed_requests
+from sixfold_functions.kms.serve.engine import open_engine
 from sixfold_functions.shared.root_key.vault import open_vault
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

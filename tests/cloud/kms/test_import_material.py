@@ -13,8 +13,8 @@ from tests.cloud.kms.test_operations import DAY_MS, DOMAIN, NOW_MS, Kms
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations import import_material, keys
 
 NO_EXPIRY: dict[str, Any] = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}

@@ -9,7 +9,7 @@ import pytest
 from tests.cloud.kms.test_import_material import MATERIAL, NO_EXPIRY, OTHER, build_import
 from tests.cloud.kms.test_operations import ALLOWED, DAY_MS, SILENT, Kms, caller, policy, statement
 
-from sixfold_functions.kms.key_store import KeyStore
+from sixfold_functions.kms.keys.key_store import KeyStore
 from sixfold_functions.kms.operations import lifecycle
 
 NORTH = "eu-north-1"

@@ -17,8 +17,8 @@ from tests.cloud.kms.local_system import System, run_kms
 from tests.support import buses
 
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import key_store
 from sixfold_functions.kms.client import KmsError
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.shared.root_key.root_key import get_file_path, load, open_root
 from sixfold_functions.shared.root_key.vault import open_vault
 

@@ -14,11 +14,12 @@ import pytest
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, key_store, multi_region
-from sixfold_functions.kms.call import Call, Caller, Change, OperationContext
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Caller, Change, OperationContext
+from sixfold_functions.kms.access.decision_cache import DecisionCache
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.decision_cache import DecisionCache
-from sixfold_functions.kms.operations import lifecycle, table
+from sixfold_functions.kms.keys import key_store
+from sixfold_functions.kms.operations import lifecycle, multi_region, table
 from sixfold_functions.shared.policy import document
 from sixfold_functions.shared.root_key import file_format
 

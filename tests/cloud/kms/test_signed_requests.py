@@ -14,8 +14,9 @@ from tests.cloud.kms.test_operations import NOW_MS, SILENT, Kms, caller, recordi
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyRequested
-from sixfold_functions.kms import aws_json, key_store, signed_requests
-from sixfold_functions.kms.call import Caller, OperationContext, Outcome
+from sixfold_functions.kms.access.call import Caller, OperationContext, Outcome
+from sixfold_functions.kms.keys import key_store
+from sixfold_functions.kms.serve import aws_json, signed_requests
 from sixfold_functions.shared.policy import document
 from sixfold_functions.shared.root_key import file_format
 

@@ -12,8 +12,8 @@ from sixfold import Context, TableSpec, function
 from sixfold.testing import Harness
 from sixfold_events import Event
 from sixfold_events.types.kms import AliasChanged
-from sixfold_functions.kms import uncommitted_changes
-from sixfold_functions.kms.key_store import KeyStore
+from sixfold_functions.kms.keys.key_store import KeyStore
+from sixfold_functions.kms.serve import uncommitted_changes
 
 STEPS = st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from(["", "one", "two"]), st.integers(0, 2)), max_size=12)
 """Each step has an alias, its new key (none deletes it), and the number of changes that the store reads before."""

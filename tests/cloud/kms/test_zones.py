@@ -18,19 +18,19 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import buses
 from typer.testing import CliRunner
 
-from sixfold import errors, zones
-from sixfold.auth import credentials
+from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.cli.main import app
-from sixfold.clock import SystemClock
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine.clock import SystemClock
+from sixfold.network import credentials, zones
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.kms import epochs, key_store
+from sixfold_events.records.type_registry import TypeRegistry
+from sixfold_functions.kms.keys import epochs, key_store
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.shared.root_key import file_format, replication, root_key, sync, vault
 from sixfold_functions.shared.root_key.root_key import Cost, RootKeyError
-from sixfold_functions.shared.zone_member import ZoneMember
+from sixfold_functions.shared.zones.zone_member import ZoneMember
 
 SECRET = b"s" * 32
 HOUR_MS = 3_600_000

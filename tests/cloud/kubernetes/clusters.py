@@ -18,7 +18,7 @@ from typing import Any
 from tests.cloud.kubernetes.images import CommandError, Registry, run
 from tests.support import brokers
 
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 
 SCRIPT = Path(__file__).with_name("cluster")
 NODES = ("node-1", "node-2")

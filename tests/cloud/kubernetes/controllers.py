@@ -12,7 +12,7 @@ from typing import Any
 from tests.cloud.kubernetes.clusters import Cluster
 from tests.cloud.serverless.applications import IDLE_SETTINGS, Command
 
-from sixfold.devtools.release_controller import NAME
+from sixfold.generate.release_controller import NAME
 
 DEPLOYMENT = f"deployment/{NAME}"
 SELECTOR = f"app.kubernetes.io/name={NAME}"

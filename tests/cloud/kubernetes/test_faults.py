@@ -20,7 +20,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import CLOCK, eventually_sync
 
 from sixfold.dashboard import tokens
-from sixfold.devtools.release_controller import PORT
+from sixfold.generate.release_controller import PORT
 from sixfold_functions.serverless.catalog import STORE
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]

@@ -9,8 +9,8 @@ from tests.cloud.mysql import databases
 from tests.conftest import missing
 from tests.framework.cli import commands
 
-from sixfold_functions.mysql import engine
-from sixfold_functions.shared import debian
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 
 
 @pytest.fixture(scope="session")

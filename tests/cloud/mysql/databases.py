@@ -21,11 +21,13 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold import bus, platform
+from sixfold import bus
 from sixfold.catalog import load_catalog
+from sixfold.machine import platform
 from sixfold.process import Process
-from sixfold_functions.mysql import accounts, engine, keys, topics
+from sixfold_functions.mysql import accounts, keys, topics
 from sixfold_functions.mysql.cli import creation
+from sixfold_functions.mysql.engine import engine
 
 UP_OPTIONS = ["--only=mysql", *(f"--without=volume.{name}" for name in ("storage", "writer", "backup"))]
 """Options of `sixfold up` for a system with what databases need."""

@@ -8,8 +8,9 @@ import pytest
 
 from sixfold import errors
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import addresses, engine
+from sixfold_functions.mysql import addresses
 from sixfold_functions.mysql.cli import creation
+from sixfold_functions.mysql.engine import engine
 
 ANY = "0.0.0.0"
 

@@ -22,15 +22,15 @@ from tests.support.pages import ROOT, Page
 from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock, times
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import private_files
+from sixfold.machine import clock, times
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.replication import binlog
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 from sixfold_functions.shared.root_key import unseal_secrets
 from sixfold_functions.volume import client as volumes
 

@@ -20,11 +20,11 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold.concurrency.tasks import race
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.recorder import Recorder
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.integrity]
 CHECKS_OFF = "unique_checks=0, foreign_key_checks=0"

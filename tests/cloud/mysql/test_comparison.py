@@ -19,17 +19,17 @@ from tests.models.mysql import variables
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.comparison import primary as comparison
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.election import DIFFERENT, PENDING, VERIFIED
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import ApplyError, DivergedError, PositionError, SqlError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 KEYS = Keys(bytes(32))

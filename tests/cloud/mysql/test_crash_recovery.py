@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold_functions.mysql.engine import Engine
+from sixfold.machine import clock as clocks
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 OPTIONS = ["--innodb-buffer-pool-size=32M", "--innodb-log-file-size=8M"]

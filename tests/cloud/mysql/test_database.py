@@ -38,10 +38,11 @@ from sixfold.bus.reader import read_to_end
 from sixfold.catalog import load_catalog
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.deploy.traffic import service as traffic
-from sixfold_functions.mysql import endpoint, proxy_protocol, topics
+from sixfold_functions.mysql import topics
+from sixfold_functions.mysql.endpoint import endpoint, proxy_protocol
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 THREE_NODES = ("mysql.storage.shop.c", "mysql.storage.shop.a1")

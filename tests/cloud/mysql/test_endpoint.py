@@ -12,7 +12,9 @@ from unittest import mock
 import pytest
 
 from sixfold_events.types.mysql import DatabaseServerReported
-from sixfold_functions.mysql import connection_ids, endpoint, engine, topics
+from sixfold_functions.mysql import topics
+from sixfold_functions.mysql.endpoint import connection_ids, endpoint
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.replication import protocol
 
 HOST = "127.0.0.1"

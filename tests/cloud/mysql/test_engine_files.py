@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from sixfold import clock as clocks
-from sixfold import platform
-from sixfold_functions.mysql.engine import Engine
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])

@@ -33,12 +33,13 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold.auth import credentials
 from sixfold.files import system_file
-from sixfold_functions.mysql import accounts, time_zones
+from sixfold.network import credentials
+from sixfold_functions.mysql import accounts
+from sixfold_functions.mysql.engine import time_zones
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.replication import protocol
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 BERLIN = "SELECT CONVERT_TZ('2030-07-01 12:00', 'UTC', 'Europe/Berlin')"

@@ -15,7 +15,7 @@ from tests.cloud.mysql.databases import Database
 from tests.framework.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock, times
+from sixfold.machine import clock, times
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql.backup import gaps, recovery
 from sixfold_functions.mysql.errors import DatabaseError

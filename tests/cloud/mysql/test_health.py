@@ -20,7 +20,7 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import disks
 from tests.support.waiting import eventually_sync
 
-from sixfold_functions.mysql import proxy_protocol
+from sixfold_functions.mysql.endpoint import proxy_protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

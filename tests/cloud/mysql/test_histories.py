@@ -6,7 +6,7 @@ import pytest
 from tests.cloud.mysql.databases import Database
 from tests.models.mysql import batches, runner, variables
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

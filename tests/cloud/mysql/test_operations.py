@@ -18,10 +18,11 @@ from tests.support.checkout import ROOT
 from tests.support.pages import Page
 from tests.support.waiting import eventually_sync
 
-from sixfold.clock import SystemClock
-from sixfold_functions.mysql import engine, scheduler, settings
+from sixfold.machine.clock import SystemClock
+from sixfold_functions.mysql import settings
+from sixfold_functions.mysql.engine import engine, scheduler
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 

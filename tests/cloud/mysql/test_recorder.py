@@ -17,13 +17,13 @@ import pytest
 from tests.cloud.mysql.test_replication import KEYS, ROWS, event, gtid_event
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
 from sixfold.concurrency.tasks import race
-from sixfold_functions.mysql.engine import Engine
+from sixfold.machine import clock as clocks
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import ProtocolError
 from sixfold_functions.mysql.replication import binlog, log, protocol, recorder
 from sixfold_functions.mysql.replication.binlog import START
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 NOT_STORED = ("Format_desc", "Start_encryption", "Gtid_list", "Binlog_checkpoint", "Rotate", "Annotate_rows")
 

@@ -10,11 +10,11 @@ import pytest
 from sixfold_events.types.mysql import DatabaseSnapshotRequested
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.backup import gaps, primary, snapshots
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.server import Server
+from sixfold_functions.mysql.server.server import Server
 from sixfold_functions.volume import client as volumes
 
 BASE = 100

@@ -12,14 +12,15 @@ from unittest import mock
 import pytest
 
 from sixfold_events.types.mysql import DatabaseServerReported
-from sixfold_functions.mysql import election, endpoint
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql import election
+from sixfold_functions.mysql.endpoint import endpoint
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.replication import binlog, binlog_server, log, recorder
+from sixfold_functions.mysql.replication import binlog, binlog_server, log, recorder, tables
 from sixfold_functions.mysql.replication.binlog import START, Gtid
-from sixfold_functions.mysql.rows import tables, transactions
-from sixfold_functions.mysql.server import Server
+from sixfold_functions.mysql.rows import transactions
+from sixfold_functions.mysql.server.server import Server
 
 KEYS = Keys(bytes(32))
 ROWS = 23

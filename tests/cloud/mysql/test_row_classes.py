@@ -12,15 +12,15 @@ import pytest
 from sixfold import Context, Event, Tombstone, function
 from sixfold.bus import NewRecord, Record
 from sixfold.testing import Harness
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import avro
-from sixfold_events.event import get_key
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events.classes.event import get_key
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import ColumnKind
+from sixfold_functions.mysql.replication.columns import ColumnKind
+from sixfold_functions.mysql.replication.tables import Table
 from sixfold_functions.mysql.rows.envelope import Envelope, RowChange
-from sixfold_functions.mysql.rows.tables import Table
 
 SUBSCRIPTION = RowSubscription(schema="shop", table="orders", topic="shop.orders", added_ms=0)
 VALUES = {

@@ -34,11 +34,11 @@ from tests.support.waiting import eventually_sync
 from sixfold import bus
 from sixfold.bus import reader
 from sixfold.files import system_file
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.mysql import DatabaseRowRejected
+from sixfold_functions.mysql.replication import columns
 from sixfold_functions.mysql.replication.binlog import parse_gtid
-from sixfold_functions.mysql.rows import columns
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 UUID = "123e4567-e89b-12d3-a456-426614174000"

@@ -14,8 +14,8 @@ from tests.cloud.mysql.databases import Database
 from tests.models.mysql import contents, runner
 from tests.models.mysql.sessions import run_slowly
 
-from sixfold import clock as clocks
-from sixfold_functions.mysql import sequences
+from sixfold.machine import clock as clocks
+from sixfold_functions.mysql.engine import sequences
 
 
 class Case(NamedTuple):

@@ -12,10 +12,10 @@ from tests.conftest import missing
 from tests.support import trixie
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock, times
-from sixfold_functions.mysql import versions
+from sixfold.machine import clock, times
+from sixfold_functions.mysql.engine import versions
 from sixfold_functions.mysql.errors import VersionError
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.integrity]
 

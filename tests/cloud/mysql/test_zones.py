@@ -17,8 +17,8 @@ from tests.models.faults import cell
 from tests.support.waiting import eventually_sync
 from tests.support.zones import Machine, Zones, run_zones
 
-from sixfold import zones as variables
-from sixfold_functions.mysql import engine
+from sixfold.network import zones as variables
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.shared.root_key import root_key
 
 pytestmark = [pytest.mark.slow, pytest.mark.kafka, pytest.mark.integrity, pytest.mark.timeout(1500)]

@@ -11,18 +11,18 @@ from typing import Self
 from tests.cloud.deploy.cloud import Json, policy
 from tests.cloud.git.git_client import Git
 
-from sixfold.auth import credentials
 from sixfold.capability import discover
 from sixfold.catalog import load_events
-from sixfold.clock import SystemClock
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine.clock import SystemClock
+from sixfold.network import credentials
 from sixfold.testing import Harness
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.deploy import topics as deploy_topics
 from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.push_events import PushEventPublisher
-from sixfold_functions.git.review import statuses
+from sixfold_functions.git.model import statuses
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.iam import topics as iam_topics
 from sixfold_functions.pipeline import client, handlers
 from sixfold_functions.pipeline.model import Execution

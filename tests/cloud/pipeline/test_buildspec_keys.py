@@ -14,9 +14,10 @@ from sixfold_events.types.deploy import DeploymentRequested
 from sixfold_events.types.pipeline import PipelineDefined
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy.client import build_deployment_owner
-from sixfold_functions.pipeline import client, definition
+from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build import logs
-from sixfold_functions.shared import content_store
+from sixfold_functions.pipeline.source import definition
+from sixfold_functions.shared.stores import content_store
 
 BUILD = """\
 version: 0.2

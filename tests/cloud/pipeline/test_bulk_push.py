@@ -11,17 +11,18 @@ import pytest
 from tests.cloud.pipeline.cloud import action, stage
 from tests.cloud.pipeline.local_system import World
 
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
 from sixfold_events.unique_ids import PipelineId
-from sixfold_functions.git import bulk_push, triggers
+from sixfold_functions.git import triggers
 from sixfold_functions.git.catalog import Trigger
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.object_database import ObjectDatabase
-from sixfold_functions.git.push_events import PushEventPublisher
-from sixfold_functions.git.reflog import NO_COMMIT, RefUpdate
+from sixfold_functions.git.pushes import bulk_push
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.storage import repositories
+from sixfold_functions.git.storage.object_database import ObjectDatabase
+from sixfold_functions.git.storage.reflog import NO_COMMIT, RefUpdate
 from sixfold_functions.pipeline import client
 
 PIPELINE = """

@@ -19,11 +19,11 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold.auth import credentials
 from sixfold.bus.base import BusUnavailableError
 from sixfold.concurrency import waits
 from sixfold.files import system_file
-from sixfold.gateway_client import Signature
+from sixfold.network import credentials
+from sixfold.network.gateway_client import Signature
 from sixfold_functions.pipeline import client
 
 REPORT = '<testsuite><testcase name="adds"><failure message="1 is not 2"/></testcase></testsuite>'

@@ -19,9 +19,9 @@ from tests.cloud.pipeline.provider import REMOTE, TOKEN, Delivery, pull_request,
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import Retry, capability
-from sixfold.clock import SystemClock
 from sixfold.errors import SixfoldError
 from sixfold.gateway.app import create_app
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import Harness
 from sixfold_events import Event
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
@@ -30,10 +30,12 @@ from sixfold_events.types.pipeline import RemoteChanged
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.pipeline import catalog, handlers, triggers
+from sixfold_functions.pipeline import catalog, handlers
 from sixfold_functions.pipeline.api import connections
 from sixfold_functions.pipeline.api.service import CODEPIPELINE
-from sixfold_functions.pipeline.connections import cli, connection
+from sixfold_functions.pipeline.cli import connections as cli
+from sixfold_functions.pipeline.connections import connection
+from sixfold_functions.pipeline.source import triggers
 from sixfold_functions.shared import github
 from sixfold_functions.shared.aws import frame
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sixfold_functions.pipeline import definition, triggers
 from sixfold_functions.pipeline.model import Declaration, Files
+from sixfold_functions.pipeline.source import definition, triggers
 
 GOOD = """\
 version: 1

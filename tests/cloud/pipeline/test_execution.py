@@ -29,10 +29,12 @@ from sixfold_events.types.pipeline import (
     PipelineTriggered,
 )
 from sixfold_events.unique_ids import NO_REPOSITORY, PipelineId
-from sixfold_functions.pipeline import client, definition, execution, locks, model, requests
+from sixfold_functions.pipeline import client, model
+from sixfold_functions.pipeline.advance import execution, locks, requests
+from sixfold_functions.pipeline.advance.execution import PipelineStateMachine
 from sixfold_functions.pipeline.build import buildspec
-from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import Execution, Pipeline, Run, Work
+from sixfold_functions.pipeline.source import definition
 
 MAKE = "{name: make, category: Build, commands: [make], artifact: {}}"
 SHIP = "{name: ship, category: Deploy, application: web, group: production}"

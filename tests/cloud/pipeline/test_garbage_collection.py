@@ -35,8 +35,8 @@ from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build.artifacts import build_owner
-from sixfold_functions.shared import content_store, garbage_collection
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores import content_store, garbage_collection
+from sixfold_functions.shared.stores.content_store import Owner
 
 PIPELINE = """\
 version: 1

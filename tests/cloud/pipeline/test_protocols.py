@@ -11,7 +11,7 @@ from tests.cloud.clients.cases import REGION, Account
 from tests.cloud.deploy.cloud import rejection, unique
 from tests.cloud.pipeline.cloud import Cloud, action, stage
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 
 pytestmark = pytest.mark.slow
 

@@ -11,15 +11,16 @@ from tests.cloud.pipeline.local_system import World, role
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import PipelineDefined
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.git.push_events import PushEventPublisher
-from sixfold_functions.git.review import statuses
-from sixfold_functions.pipeline import client, definition, handlers
+from sixfold_functions.git.model import statuses
+from sixfold_functions.git.pushes.push_events import PushEventPublisher
+from sixfold_functions.pipeline import client, handlers
 from sixfold_functions.pipeline.build import processes
+from sixfold_functions.pipeline.source import definition
 
 pytestmark = pytest.mark.slow
 

@@ -20,13 +20,15 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy import catalog as deploy_catalog
-from sixfold_functions.deploy.alarms import new_alarm
 from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.deploy.entries import Alarm
+from sixfold_functions.deploy.task.alarms import new_alarm
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.pipeline import client, handlers, tasks, triggers
-from sixfold_functions.shared import content_store
+from sixfold_functions.pipeline import client, handlers
+from sixfold_functions.pipeline.source import triggers
+from sixfold_functions.pipeline.task import tasks
+from sixfold_functions.shared.stores import content_store
 
 GATE = "stages: [{name: gate, actions: [{name: gate, category: Approval}]}]\nversion: 1\n"
 SHIP = (

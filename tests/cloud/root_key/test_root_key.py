@@ -14,7 +14,7 @@ import structlog
 from tests.support import disks
 
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.shared.root_key import root_key, vault
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 
@@ -139,7 +139,7 @@ def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> Non
     code = """
 import asyncio, ctypes, pathlib, resource, sys
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.shared.root_key import vault
 async def main(directory):
     opened = await vault.open_vault(Process(name="test", data_dir=pathlib.Path(directory), registry=TypeRegistry([])))

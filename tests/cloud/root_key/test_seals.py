@@ -16,7 +16,7 @@ from tests.conftest import require
 from tests.support import programs
 from tests.support.waiting import eventually
 
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_functions.shared.root_key import root_key, seals, vault
 from sixfold_functions.shared.root_key.seals import pkcs11_process
 from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal

@@ -13,7 +13,7 @@ from tests.support.http_clients import NO_CERTIFICATES
 from tests.support.system import run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 from sixfold_functions.schema_registry.capability import capability
 
 

@@ -23,7 +23,7 @@ from tests.cloud.schema_registry.local_server import (
 )
 from tests.support import buses
 
-from sixfold_events import avro, canonical
+from sixfold_events.formats import avro, canonical
 
 
 @pytest.fixture

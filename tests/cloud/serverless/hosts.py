@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus.acls import Acl
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.build.objects import store_code

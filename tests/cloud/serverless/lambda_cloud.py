@@ -21,10 +21,10 @@ from tests.support import buses
 from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
 from sixfold.capability import Capability
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold_functions.aws_lambda.api import RUNTIME
 from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.capability import capability

@@ -21,9 +21,10 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import NEWLY_STUCK_RUNS, STUCK_RUNS, Counters
 from sixfold.testing import Harness, simulation
 from sixfold.topics import REPORTS
-from sixfold.worker import pause, runner
-from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker import runner
+from sixfold.worker.control import pause
+from sixfold.worker.control.settings import WorkerSettings
+from sixfold.worker.failures.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.workflows.functions import list_functions
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary import trial

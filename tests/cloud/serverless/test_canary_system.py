@@ -16,9 +16,9 @@ from tests.cloud.serverless.hosts import Host
 from tests.support import naming, waiting
 from tests.support.records import create_topic
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, NewRecord
-from sixfold.worker import pause
+from sixfold.machine import clock as clocks
+from sixfold.worker.control import pause
 from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.watch import Verdict, watch
 from sixfold_functions.serverless.model import Canary, CanaryTime, Comparison, Declaration

@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from tests.cloud.serverless.test_release_plan import DRAFT
 
 from sixfold import Context, Event, function
-from sixfold.operations.tables import exporting, importing, kept_exports
+from sixfold.operations import importing
+from sixfold.operations.tables import exporting, kept_exports
 from sixfold.process import Process
 from sixfold.testing import Harness
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.build import objects
 from sixfold_functions.serverless.model import Declaration, Release, ReleaseState
-from sixfold_functions.serverless.release import exports, summary
+from sixfold_functions.serverless.requests import exports, summary
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 

@@ -12,8 +12,8 @@ import pytest
 from tests.cloud.serverless import systems
 from tests.cloud.serverless.lambda_cloud import TRUST, pack
 
-from sixfold.auth import credentials
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold_functions.aws_lambda.api import RUNTIME
 
 

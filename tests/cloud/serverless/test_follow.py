@@ -11,7 +11,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import BusUnavailableError, Offsets, TopicPartition
 from sixfold.process import Process
 from sixfold.testing import simulation
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import client
 from sixfold_functions.serverless.catalog import RELEASES, STORE

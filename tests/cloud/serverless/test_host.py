@@ -21,12 +21,11 @@ from sixfold.bus.base import Consumer, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
-from sixfold_functions.serverless import changes
+from sixfold_functions.serverless import changes, checks, launch
 from sixfold_functions.serverless.catalog import STORE
-from sixfold_functions.serverless.host import checks, fork_server, local
-from sixfold_functions.serverless.isolation import launch
+from sixfold_functions.serverless.host import fork_server, local
 from sixfold_functions.serverless.model import Canary, Declaration, Version
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 pytestmark = pytest.mark.slow
 

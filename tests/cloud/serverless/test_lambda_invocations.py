@@ -21,13 +21,14 @@ from tests.support.waiting import eventually
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
-from sixfold.worker import dead_letters, runner
+from sixfold.worker import runner
+from sixfold.worker.failures import dead_letters
 from sixfold_functions.aws_lambda.topics import ASYNC_BYTES_MAX
 from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
-from sixfold_functions.serverless.isolation.launch import DATA, LAUNCHES
+from sixfold_functions.serverless.launch import DATA, LAUNCHES
 from sixfold_functions.serverless.model import Declaration
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 pytestmark = pytest.mark.slow
 ORDERS = {"FunctionName": "orders"}

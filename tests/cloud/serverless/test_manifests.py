@@ -23,14 +23,14 @@ from sixfold.errors import UsageError
 from sixfold.operations import rewind
 from sixfold.process import Process
 from sixfold.workflows.functions import list_functions
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes, model, stored_types
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 
 class Placed(Event, key="id"):

@@ -24,9 +24,9 @@ from tests.framework.cli.commands import Sixfold, read_until
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold.auth import credentials
 from sixfold.files import system_file
-from sixfold.gateway_client import Signature
+from sixfold.network import credentials
+from sixfold.network.gateway_client import Signature
 from sixfold.operations.tables import kept_exports
 from sixfold_functions.serverless import client
 

@@ -11,7 +11,7 @@ from tests.framework.cli.commands import Sixfold
 from tests.support.examples import seeds
 
 from sixfold.errors import UsageError
-from sixfold_functions.pipeline import definition
+from sixfold_functions.pipeline.source import definition
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE, VERSIONS, Catalog
 from sixfold_functions.serverless.model import (
@@ -25,7 +25,8 @@ from sixfold_functions.serverless.model import (
     ReleaseState,
     Version,
 )
-from sixfold_functions.serverless.release import env_file, plan, summary
+from sixfold_functions.serverless.release import env_file
+from sixfold_functions.serverless.requests import plan, summary
 from sixfold_functions.shared.catalog import Change
 
 DRAFT = Version(

@@ -15,13 +15,13 @@ from sixfold import PermanentError
 from sixfold.bus import TOKEN_VARIABLE, NewRecord, TopicSpec, get_token_socket, issue_token, open_bus
 from sixfold.bus.acls import AccessList, Acl
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.model import LIVE, Canary, Declaration, Release, ReleaseState
 from sixfold_functions.serverless.release import steps
-from sixfold_functions.serverless.release.plan import Plan
+from sixfold_functions.serverless.requests.plan import Plan
 from sixfold_functions.shared.catalog import Change
 
 

@@ -20,7 +20,7 @@ from sixfold.publisher import Publisher
 from sixfold.testing import simulation
 from sixfold.worker import runner
 from sixfold.workflows.functions import build_functions
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.host.scaling import Scaler, is_behind
 from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.sandboxed.load_monitor import report_load

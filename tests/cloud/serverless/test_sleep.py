@@ -20,24 +20,25 @@ import pytest
 from tests.support.waiting import eventually
 
 from sixfold import Context, Event, Retry, Run, TemporaryError, Tumbling, function, step, workflow
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_monitor import FunctionMonitor
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.state import rows, timer_store
 from sixfold.testing import simulation
-from sixfold.worker import pause, runner, settings
+from sixfold.worker import runner
+from sixfold.worker.control import pause, settings
 from sixfold.workflows.functions import list_functions
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, VERSIONS
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host import autoscaler, processes
-from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.service import run_host
 from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import (

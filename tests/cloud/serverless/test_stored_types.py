@@ -15,10 +15,13 @@ import pytest
 
 from sixfold import released
 from sixfold.catalog import load_catalog
-from sixfold.devtools.samples import build_sample
+from sixfold.operations.replay.samples import build_sample
 from sixfold.released import StoredType
-from sixfold_events import Event, EventDefinitionError, Field, cloudevents, event_type, json_format, models
+from sixfold_events import Event, EventDefinitionError, Field, event_type
+from sixfold_events.classes import models
 from sixfold_events.errors import EventDataError
+from sixfold_events.formats import json_format
+from sixfold_events.records import cloudevents
 from sixfold_functions.serverless import stored_types
 
 CET = datetime.timezone(datetime.timedelta(hours=1))

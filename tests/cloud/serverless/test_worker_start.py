@@ -12,10 +12,10 @@ from tests.cloud.serverless.test_release_plan import DRAFT
 from sixfold.bus.base import BusUnavailableError
 from sixfold.process import Process
 from sixfold.testing import simulation
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.worker import CRASH_LOOP, OUTAGE_STARTS_MAX, Worker
-from sixfold_functions.serverless.launches import VariablesError
+from sixfold_functions.serverless.isolation.launches import VariablesError
 
 
 @pytest.mark.parametrize(

@@ -19,20 +19,20 @@ from tests.support import buses
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Position, Record, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter, WriterSettings
-from sixfold_functions.volume.disk import OsFile, get_node_directory
+from sixfold_functions.volume.nodes.disk import OsFile, get_node_directory
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.retention import ReadPoints
 from sixfold_functions.volume.services.storage import run_storage
 from sixfold_functions.volume.services.writer import run_writer
-from sixfold_functions.volume.status import VolumeState
 from sixfold_functions.volume.storage.node import StorageNode
+from sixfold_functions.volume.tracker.status import VolumeState
 from sixfold_functions.volume.writer import retention
 
 LONG_TIMEOUTS = WriterSettings(append_timeout_s=60.0, takeover_timeout_s=60.0)

@@ -9,7 +9,7 @@ from tests.models.volume.lossy import LossyDisk
 from tests.models.volume.world import World
 from tests.models.volume.writer import Writer, stabilize
 
-from sixfold_functions.volume.disk import Disk, LogDamagedError
+from sixfold_functions.volume.nodes.disk import Disk, LogDamagedError
 from sixfold_functions.volume.storage import frames, segment_log
 
 A1 = Path("/volume/a1")

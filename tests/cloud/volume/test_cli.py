@@ -20,8 +20,8 @@ from tests.support.waiting import eventually_sync
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold_functions.volume import disk
 from sixfold_functions.volume.client import Snapshots
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage.node import StorageNode
 

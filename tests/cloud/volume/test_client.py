@@ -24,20 +24,20 @@ from tests.cloud.volume.sample_events import E1, E2, ack, batch, truncation
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold.telemetry.metrics import render
-from sixfold_events import avro
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
     VolumeDurableAdvanced,
     VolumeReadReplied,
     VolumeRetentionSet,
 )
-from sixfold_functions.volume import discovery, disk, metrics, node_client, panels, settings, topics
+from sixfold_functions.volume import metrics, panels, settings, topics
 from sixfold_functions.volume.cli import records as bulk
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import (
@@ -46,7 +46,8 @@ from sixfold_functions.volume.client import (
     VolumeReplica,
 )
 from sixfold_functions.volume.errors import QuorumLostError, VolumeLimitError
-from sixfold_functions.volume.node_client import NodeUnavailableError
+from sixfold_functions.volume.nodes import discovery, disk, node_client
+from sixfold_functions.volume.nodes.node_client import NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.replica import STAMPS_MAX, ConsistencyPoint, LagMeter, Replica
 from sixfold_functions.volume.storage import node

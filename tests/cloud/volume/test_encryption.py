@@ -28,7 +28,7 @@ from tests.support.waiting import eventually, eventually_sync
 from sixfold import bus as buses
 from sixfold import errors
 from sixfold.catalog import load_catalog
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KeyChanged

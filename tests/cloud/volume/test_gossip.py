@@ -18,11 +18,11 @@ from tests.support.waiting import eventually
 
 from sixfold.bus import reader
 from sixfold.bus.base import NewRecord, Position, TopicPartition, TopicSpec
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold_events import Event
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume.client import QuorumLostError, WriterSettings
-from sixfold_functions.volume.node_client import NodeClient
+from sixfold_functions.volume.nodes.node_client import NodeClient
 from sixfold_functions.volume.protocol import gossip, placement
 from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest
 

@@ -27,9 +27,10 @@ from tests.support.waiting import eventually
 from sixfold.bus.base import BusUnavailableError
 from sixfold.catalog import load_catalog
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
-from sixfold_functions.volume import disk, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import QuorumLostError, StaleWriterError, VolumeReplica, VolumeWriter
-from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.acceptor import to_entry
 from sixfold_functions.volume.protocol.link_router import LinkRouter

@@ -13,15 +13,18 @@ import msgspec
 import pytest
 from tests.cloud.volume.in_process_cluster import InProcessVolume
 
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.bus import open_bus
+from sixfold.network import zones
 from sixfold.process import Process
-from sixfold_functions.shared import zone_client
-from sixfold_functions.shared.object_store import StoreError
-from sixfold_functions.shared.zone_member import ZoneMember
-from sixfold_functions.volume import client, locations, placement_checks, settings, shared_store, topics
-from sixfold_functions.volume.backup import uploader
+from sixfold_functions.shared.stores.object_store import StoreError
+from sixfold_functions.shared.zones import zone_client
+from sixfold_functions.shared.zones.zone_member import ZoneMember
+from sixfold_functions.volume import client, settings, topics
+from sixfold_functions.volume.backup import shared_store, uploader
+from sixfold_functions.volume.nodes import locations
 from sixfold_functions.volume.protocol.placement import NODES
+from sixfold_functions.volume.tracker import placement_checks
 
 
 @pytest.fixture

@@ -20,14 +20,14 @@ from tests.support.examples import examples
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.volume import discovery, locations
 from sixfold_functions.volume.backup import verify
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.cli.restore import _wait_for_first_exit
 from sixfold_functions.volume.client import QuorumLostError, RequestRejectedError, WriterSettings
+from sixfold_functions.volume.nodes import discovery, locations
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership, MembershipError, from_event, to_event
@@ -404,7 +404,7 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InP
         await eventually(lambda: volume.has_finished("c3"), "the node that was not needed ends")
         await volume.stop("a1", "a2", "b1")
         with (
-            mock.patch("sixfold_functions.volume.node_client.COMMAND_TIMEOUT_S", 1.0),
+            mock.patch("sixfold_functions.volume.nodes.node_client.COMMAND_TIMEOUT_S", 1.0),
             pytest.raises(QuorumLostError, match=r"c1 cannot be replaced: 3 of 6 .* Nothing was changed"),
         ):
             await nodes.start_replacement(client, "c1", undo=False, timeout_s=30.0)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.cloud.volume.sample_events import batch
 
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
 from sixfold_functions.volume.protocol import redo_codec
 

@@ -21,15 +21,15 @@ from tests.models.volume.writer import Writer, stabilize
 from tests.support import waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeRedoBatch
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import uploader
 from sixfold_functions.volume.cli import retention as commands
 from sixfold_functions.volume.client import ConsistencyPoint, RecordsDeletedError, VolumeReplica, VolumeWriter
-from sixfold_functions.volume.disk import LogDamagedError
-from sixfold_functions.volume.node_client import CompactedError
+from sixfold_functions.volume.nodes.disk import LogDamagedError
+from sixfold_functions.volume.nodes.node_client import CompactedError
 from sixfold_functions.volume.protocol import gossip
 from sixfold_functions.volume.protocol.acceptor import to_entry
 from sixfold_functions.volume.protocol.log import LogEnd, LogEntry, PrefixState

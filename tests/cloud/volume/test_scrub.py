@@ -13,13 +13,13 @@ from tests.cloud.volume.in_process_cluster import LONG_TIMEOUTS, BadSectors, InP
 from tests.cloud.volume.simulated_nodes import boundaries
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeTrimRequested
-from sixfold_functions.volume import disk, node_client
 from sixfold_functions.volume.cli import nodes
-from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.errors import VolumeError
+from sixfold_functions.volume.nodes import disk, node_client
+from sixfold_functions.volume.nodes.disk import OsDisk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.services.quarantine import QuarantineError
 from sixfold_functions.volume.storage import scrub, segment_log

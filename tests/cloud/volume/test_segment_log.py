@@ -25,7 +25,7 @@ from tests.models.volume.writer import Writer, stabilize
 from tests.support.examples import seeds
 
 from sixfold.bus.base import Record
-from sixfold_functions.volume.disk import (
+from sixfold_functions.volume.nodes.disk import (
     OPEN_MAX,
     PLENTY_S,
     Disk,
@@ -185,7 +185,7 @@ def test_a_node_notices_that_its_disk_has_filled_up(
 ) -> None:
     clock = StillClock()
     free = [0, free_bytes]
-    monkeypatch.setattr("sixfold_functions.volume.disk.disk_usage", lambda _: (free.pop(), 1 << 40))
+    monkeypatch.setattr("sixfold_functions.volume.nodes.disk.disk_usage", lambda _: (free.pop(), 1 << 40))
     space = FreeSpace(Path("a1"), "a1", clock)
     assert space.has_space_for(batch(1, 1))
     clock.seconds += later_s

@@ -12,12 +12,12 @@ from tests.cloud.volume import in_process_cluster
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import zones
 from sixfold.bus.base import BusUnavailableError, NewRecord
-from sixfold.clock import BootTime
+from sixfold.machine.clock import BootTime
+from sixfold.network import zones
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.status import WRITER_SILENT_S
+from sixfold_functions.volume.tracker.status import WRITER_SILENT_S
 from sixfold_functions.volume.writer import standby
 
 

@@ -14,7 +14,7 @@ from tests.cloud.volume.simulated_nodes import A1, Crash, boundaries
 from tests.models.volume.lossy import LossyDisk
 
 from sixfold_functions.volume import checks
-from sixfold_functions.volume.disk import Disk, LogDamagedError, LogFailedError, OsDisk
+from sixfold_functions.volume.nodes.disk import Disk, LogDamagedError, LogFailedError, OsDisk
 from sixfold_functions.volume.storage import frames, segment_log
 from sixfold_functions.volume.storage.control_files import ACKNOWLEDGED_FILE
 

@@ -15,11 +15,11 @@ from tests.cloud.volume.sample_events import E1, E2, ack, batch
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord, RecordTooLargeError, TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.volume import VolumeAppendRequested, VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import (
@@ -30,7 +30,7 @@ from sixfold_functions.volume.client import (
     VolumeLimitError,
     VolumeWriter,
 )
-from sixfold_functions.volume.node_client import NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.settings import WriterSettings

@@ -19,15 +19,16 @@ from tests.support.handler_messages import FILE, read_messages
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Batch, Retry, platform, user_code
+from sixfold import Batch, Retry, user_code
 from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambda_function
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold.testing import Harness
-from sixfold.worker.dead_letters import DeadLetter
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures.dead_letters import DeadLetter
+from sixfold_events.records.type_registry import TypeRegistry
 
 ONE = [TopicSpec(name="orders", partitions=1)]
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
@@ -117,7 +118,7 @@ PARENT = """
 import asyncio, pathlib
 from sixfold.aws_lambda import invoke, lambda_function
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from tests.support.lambda_handlers import endless
 
 process = Process(name="parent", data_dir=pathlib.Path("."), registry=TypeRegistry([]))

@@ -23,7 +23,7 @@ from tests.support.handler_messages import read_messages, send_message
 from tests.support.waiting import eventually_sync
 
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.worker import dead_letters
+from sixfold.worker.failures import dead_letters
 from sixfold_functions.aws_lambda import api
 
 

@@ -25,8 +25,9 @@ from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import Harness
-from sixfold.worker import dead_letters, runner
-from sixfold.worker.settings import DEFAULT
+from sixfold.worker import runner
+from sixfold.worker.control.settings import DEFAULT
+from sixfold.worker.failures import dead_letters
 from sixfold_functions.aws_lambda import event_source_mappings, members
 from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 from sixfold_functions.shared.aws import models, parser

@@ -18,8 +18,8 @@ from sixfold.aws_lambda import invoke, lambda_function, tmp_directory
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
 from sixfold.testing import Harness, simulation
-from sixfold.worker.executor import suspend_time_limit
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.calls.executor import suspend_time_limit
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Calls:

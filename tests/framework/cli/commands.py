@@ -22,7 +22,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import bus
 from sixfold.cli import main
-from sixfold.clock import Clock
+from sixfold.machine.clock import Clock
 from sixfold.telemetry import logs
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.seals import key_file, seal

@@ -14,13 +14,13 @@ from tests.support import disks
 from tests.support.waiting import eventually_sync
 
 from sixfold import bus, capability
-from sixfold.auth import credentials
 from sixfold.catalog import Catalog
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold.supervisor import formats, listener
 from sixfold_functions.backup import settings as backup
 from sixfold_functions.git.storage import command
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 from sixfold_functions.shared.root_key import root_key
 
 JOIN = """

@@ -21,10 +21,10 @@ from tests.support import buses
 
 from sixfold import Event, bus
 from sixfold.cli import main, output, publish
-from sixfold.devtools import samples
 from sixfold.files import system_file
+from sixfold.operations.replay import samples
 from sixfold.testing import ManualClock
-from sixfold.worker import dead_letters
+from sixfold.worker.failures import dead_letters
 
 
 @pytest.fixture

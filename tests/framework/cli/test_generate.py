@@ -20,7 +20,7 @@ from sixfold.bus import changelog_topics
 from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.bus.kafka import transactions
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import asyncapi, kafka_acls
+from sixfold.generate import asyncapi, kafka_acls
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed

@@ -19,9 +19,9 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import bus
-from sixfold.auth import credentials
 from sixfold.catalog import load_catalog
 from sixfold.gateway.function_monitor import FunctionMonitor
+from sixfold.network import credentials
 from sixfold.telemetry import handler_metrics, metrics
 from sixfold.testing import Harness
 from sixfold.topics import REPORTS

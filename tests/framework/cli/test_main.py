@@ -38,7 +38,7 @@ SLOW = {
     "fastavro": "encoding of events",
     "httpx": "requests to the gateway",
     "pygments": "tracebacks in colours",
-    "sixfold.auth.sigv4": "signatures of requests to the gateway",
+    "sixfold.network.sigv4": "signatures of requests to the gateway",
     "sixfold.state.windows": "windows of functions",
     "sixfold.worker.worker": "runs functions",
     "starlette": "the gateway's framework",

@@ -22,10 +22,12 @@ from tests.support import debezium
 
 from sixfold import Tombstone, bus
 from sixfold.declaration.functions import Function
-from sixfold.devtools import event_class, topic_module
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import Event, avro, is_event_class, plain
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.generate import event_class, topic_module
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events import Event, is_event_class
+from sixfold_events.formats import avro
+from sixfold_events.records import plain
+from sixfold_events.records.type_registry import TypeRegistry
 
 ORDER = {"orderId": "o-1", "lines": [{"sku": "milk", "count": 2}], "at": "2014-11-12T17:00:00Z", "class": "b", "net": 1}
 LATER = {**ORDER, "net": 1.5, "lines": [{"sku": "milk", "count": 2, "note": None}], "tags": {"gift": True}}

@@ -23,7 +23,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached, start_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 SERVICES = {"audit", "deploy", "git", "iam", "kms", "mysql", "pipeline", "pr", "volume"}
 """Their commands do not act on a user's functions."""

@@ -12,7 +12,7 @@ from tests.framework.cli.commands import ORDER, ORDERS, Sixfold, read_until, run
 from tests.support.waiting import eventually_sync
 
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec, open_bus
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.operations.tables import kept_exports
 from sixfold.publisher import create_record
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged

@@ -22,7 +22,7 @@ from tests.support.waiting import eventually, eventually_sync
 from sixfold import bus
 from sixfold.cli import run
 from sixfold.declaration.functions import Function, Retry
-from sixfold.worker import dead_letters
+from sixfold.worker.failures import dead_letters
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -543,7 +543,7 @@ async def test_a_repeatable_batch_that_kills_its_process_stays_whole(sixfold: Si
     letters = await eventually(lambda: read_dead_letters(images, "archive"), "the batch has failed", 30)
     await asyncio.to_thread(terminate, process)
     assert [(letter.offset, letter.attempts) for letter in letters] == [(0, 2), (1, 2), (2, 2)]
-    assert {letter.error_type for letter in letters} == {"sixfold.worker.retry.ProcessDiedError"}
+    assert {letter.error_type for letter in letters} == {"sixfold.worker.failures.retry.ProcessDiedError"}
     (batch_id,) = {letter.batch.rpartition(".")[2] for letter in letters}
     assert read_calls(sixfold, batch_id) == [(name, attempt) for attempt in (1, 2) for name in IMAGES[:3]]
 

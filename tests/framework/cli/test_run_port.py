@@ -17,12 +17,12 @@ from tests.framework.cli.commands import ORDER, ORDERS, Sixfold
 from tests.support import pods, waiting
 
 from sixfold import bus
-from sixfold import clock as clocks
 from sixfold.app import App
-from sixfold.auth import credentials
 from sixfold.declaration.functions import Retry, function
-from sixfold.devtools import keda
 from sixfold.errors import UsageError
+from sixfold.generate import keda
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
 from sixfold.publisher import create_record
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.telemetry import logs

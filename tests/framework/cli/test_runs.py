@@ -18,7 +18,7 @@ from tests.support.waiting import eventually_sync
 
 from sixfold import App, PermanentError, Run, RunStuckError, bus, workflow
 from sixfold.cli import workflows as commands
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import SyncHarness
 from sixfold.testing.harness import ManualClock
 

@@ -11,8 +11,9 @@ from tests.framework.cli.commands import Sixfold
 from sixfold import Context, Event, Tombstone, bus, function, publisher
 from sixfold.bus import binding
 from sixfold.sql import stored_events
-from sixfold_events import DecodeError, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.sandboxed.checks import events as event_checks
 
 APP = ("--app", __name__)

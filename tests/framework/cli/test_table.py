@@ -8,8 +8,8 @@ import pytest
 from tests.framework.cli.commands import Sixfold, running
 from tests.support.waiting import eventually_sync
 
-from sixfold import platform
 from sixfold.bus.partitioner import select_partition
+from sixfold.machine import platform
 
 SHOP = """
 import operator

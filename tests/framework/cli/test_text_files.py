@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from tests.framework.cli.commands import ORDER, Sixfold
 
 from sixfold import bus, errors
-from sixfold.auth import credentials
 from sixfold.bus import reader as bus_reader
 from sixfold.bus.kafka.client import auth as kafka_auth
 from sixfold.bus.kafka.client import settings as kafka_settings
 from sixfold.cli import base, publish
 from sixfold.files import text_files
+from sixfold.network import credentials
 from sixfold.schema_registry import settings as registry_settings
 from sixfold_functions.git.cli import ssh_keys
 from sixfold_functions.iam import client as iam

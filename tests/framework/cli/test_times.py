@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from sixfold import clock as clocks
-from sixfold import times
 from sixfold.cli import logs, output, pause, topics
 from sixfold.errors import UsageError
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 
 TIME_MS = 1_798_545_600_000
 

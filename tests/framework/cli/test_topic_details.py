@@ -15,7 +15,7 @@ from tests.support import buses, naming
 from sixfold import Event, function, topics
 from sixfold.bus import Cleanup, NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.errors import DeclarationError
-from sixfold_events.event import EventDefinitionError
+from sixfold_events.classes.event import EventDefinitionError
 
 
 @pytest.fixture(params=["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow])])

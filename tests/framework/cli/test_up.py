@@ -28,8 +28,8 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
 from sixfold import bus
-from sixfold.auth import credentials
 from sixfold.files import system_file
+from sixfold.network import credentials
 
 pytestmark = pytest.mark.timeout(180)
 ZONE_A = ["volume.storage.a1", "volume.storage.a2"]

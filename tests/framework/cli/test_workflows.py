@@ -9,7 +9,7 @@ from tests.framework.cli.commands import Sixfold, running
 from tests.support.waiting import eventually
 
 from sixfold import bus
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.workflows import store
 
 APP = """

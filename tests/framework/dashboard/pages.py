@@ -10,8 +10,8 @@ from typing import Any
 import httpx
 from tests.cloud.kms.local_system import System
 
-from sixfold.auth import credentials
 from sixfold.dashboard import tokens
+from sixfold.network import credentials
 
 
 def read_secret(system: System) -> str:

@@ -24,10 +24,10 @@ from tests.support import buses
 from tests.support.waiting import eventually
 
 from sixfold import capability, errors
-from sixfold.auth import credentials
 from sixfold.dashboard import attention, blocks, panels, server, tokens
 from sixfold.dashboard.panel import Panel, View
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.git.api import commits
 from sixfold_functions.git.file_browser import files

@@ -24,7 +24,7 @@ from tests.support import browser as browsers
 from tests.support import npm
 from tests.support.browser import Browser
 
-from sixfold.auth import credentials
+from sixfold.network import credentials
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 

@@ -29,7 +29,7 @@ from sixfold.bus import Cleanup, Record, TopicSpec
 from sixfold.capability import Capability
 from sixfold.dashboard import panel
 from sixfold.publisher import Publisher
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.failures.dead_letters import DeadLetters
 from sixfold.workflows import client as workflows
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed
@@ -37,8 +37,8 @@ from sixfold_functions.deploy import client as deployments
 from sixfold_functions.deploy import settings
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline import client as pipeline_client
-from sixfold_functions.pipeline import triggers
 from sixfold_functions.pipeline.capability import capability as pipelines
+from sixfold_functions.pipeline.source import triggers
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 

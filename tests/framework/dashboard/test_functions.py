@@ -27,9 +27,10 @@ from sixfold.dashboard import panel, panels, records
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
-from sixfold.worker import blockers, runner
+from sixfold.worker import runner
 from sixfold.worker.event_time import coordinator
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.ordering import blockers
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 async def count(value: bytes, ctx: Context) -> None:

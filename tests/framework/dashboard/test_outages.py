@@ -31,11 +31,11 @@ from tests.support.tree import run_detached
 from tests.support.waiting import CLOCK, eventually_sync
 
 from sixfold import bus
-from sixfold.auth import credentials
 from sixfold.dashboard import tokens
 from sixfold.files import system_file
 from sixfold.gateway import function_problems
 from sixfold.gateway.function_status import FunctionStatus
+from sixfold.network import credentials
 from sixfold.supervisor.control import ProcessStatus
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]

@@ -16,15 +16,15 @@ from tests.support import browser as browsers
 from tests.support import buses
 
 from sixfold.bus import Record, TopicSpec
-from sixfold.clock import now_ms
 from sixfold.dashboard import panel
-from sixfold.worker import dead_letters
-from sixfold.worker.settings import WorkerSettings
+from sixfold.machine.clock import now_ms
+from sixfold.worker.control.settings import WorkerSettings
+from sixfold.worker.failures import dead_letters
 from sixfold_functions.serverless import catalog, changes, client, model
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.catalog import RELEASES, STATUS, STORE
 from sixfold_functions.serverless.model import Observation, ReleaseState
-from sixfold_functions.serverless.release import requests
+from sixfold_functions.serverless.requests import requests
 
 PAGE = "releases?name=shop"
 HOUR_MS = 3_600_000

@@ -17,8 +17,8 @@ from tests.support import buses
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.travel_app import DAY_S, TourWanted, TripApproved, TripWanted, tour, travel
 
-from sixfold.clock import SystemClock
 from sixfold.dashboard import panel, workflows
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import Harness
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

@@ -17,9 +17,10 @@ import msgspec
 import pydantic
 import pytest
 
-from sixfold_events import DecodeError, Event, Field, avro, conversion, event_type
-from sixfold_events.event import EventDefinitionError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event, Field, event_type
+from sixfold_events.classes.event import EventDefinitionError
+from sixfold_events.formats import avro, conversion
+from sixfold_events.records.type_registry import TypeRegistry
 
 PREFIX = avro.build_id_prefix(7).prefix
 MONEY: Any = Annotated[Decimal, Field(precision=12, scale=2)]

@@ -34,8 +34,10 @@ from sixfold.sql import stored_events
 from sixfold.state import row_types
 from sixfold.testing.harness import LocalKeys
 from sixfold.workflows import stored_values
-from sixfold_events import DecodeError, Event, Field, avro, cloudevents, event_type, json_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event, Field, event_type
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 ATTRIBUTES = cloudevents.Attributes(id="1", type="odd", source="/tests", time_ms=0)
 INNER_KINDS = {

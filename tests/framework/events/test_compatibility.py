@@ -16,9 +16,10 @@ import pydantic
 import pytest
 from msgspec import Meta
 
-from sixfold_events import DecodeError, Event, Field, avro, canonical, compatibility
-from sixfold_events.compatibility import Level
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event, Field
+from sixfold_events.formats import avro, canonical, compatibility
+from sixfold_events.formats.compatibility import Level
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 def record(*fields: dict[str, Any], name: str = "R", **more: Any) -> dict[str, Any]:

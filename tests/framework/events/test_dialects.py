@@ -20,12 +20,14 @@ from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, messa
 from sixfold import Event, event_type, function
 from sixfold.bus import Record
 from sixfold.cli import output as cli_output
-from sixfold.devtools import invoke
 from sixfold.gateway import events_api
+from sixfold.operations.replay import invoke
 from sixfold.process import Process
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, cloudevents, json_format, originals, plain, plain_encoding, protobuf_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events import DecodeError
+from sixfold_events.formats import json_format, protobuf_format
+from sixfold_events.records import cloudevents, originals, plain, plain_encoding
+from sixfold_events.records.type_registry import TypeRegistry
 
 END_OF_MARCH = datetime.datetime(2026, 3, 31, 23, 59, 59, 999999, datetime.UTC)
 NANOSECONDS = '"2026-03-31T23:59:59.999999999Z"'

@@ -20,9 +20,10 @@ import pydantic
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, message_factory, timestamp_pb2
 
-from sixfold_events import DecodeError, Event, Field, avro, event_type
-from sixfold_events.event import EventDefinitionError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event, Field, event_type
+from sixfold_events.classes.event import EventDefinitionError
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 
 REJECTED = "<rejected>"
 MONEY: Any = Annotated[Decimal, Field(precision=38, scale=2)]

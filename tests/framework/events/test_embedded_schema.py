@@ -14,10 +14,11 @@ from tests.support import releases
 from sixfold import bus, publisher
 from sixfold.bus import binding, reader
 from sixfold.catalog import load_catalog
-from sixfold.clock import SystemClock
-from sixfold.devtools.samples import build_sample
-from sixfold_events import DecodeError, Event, avro, embedded_schema, json_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine.clock import SystemClock
+from sixfold.operations.replay.samples import build_sample
+from sixfold_events import DecodeError, Event
+from sixfold_events.formats import avro, embedded_schema, json_format
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.iam import AccessKeyChanged
 
 DISABLED = AccessKeyChanged(entry="access-key/A", access_key_id="A", user="ann", created_at_ms=1, active=False)

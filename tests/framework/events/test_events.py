@@ -19,19 +19,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sixfold_events import (
-    DecodeError,
-    EncryptedValue,
-    Event,
-    EventDefinitionError,
-    Field,
-    avro,
-    canonical,
-    cloudevents,
-    compatibility,
-    event,
-)
-from sixfold_events.type_registry import SchemaConflictError, TypeRegistry
+from sixfold_events import DecodeError, EncryptedValue, Event, EventDefinitionError, Field
+from sixfold_events.classes import event
+from sixfold_events.formats import avro, canonical, compatibility
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import SchemaConflictError, TypeRegistry
 
 
 class Colour(enum.Enum):

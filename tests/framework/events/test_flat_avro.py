@@ -10,8 +10,9 @@ import msgspec
 import pytest
 from tests.support.examples import seeds
 
-from sixfold_events import Event, avro, flat_avro
-from sixfold_events.event import EventMeta
+from sixfold_events import Event
+from sixfold_events.classes.event import EventMeta
+from sixfold_events.formats import avro, flat_avro
 
 _VALUES: dict[Any, Callable[[random.Random], Any]] = {
     int: lambda rng: rng.choice([-1, 1]) * 2 ** rng.randrange(65) + rng.choice([-1, 0, rng.randrange(100)]),

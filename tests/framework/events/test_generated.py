@@ -18,9 +18,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.examples import examples
 
-from sixfold_events import Event, EventDefinitionError, Field, avro, canonical, cloudevents, compatibility, json_format
+from sixfold_events import Event, EventDefinitionError, Field
 from sixfold_events.errors import EventDataError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro, canonical, compatibility, json_format
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 ATTRIBUTES = cloudevents.Attributes(id="1", type="odd", source="/tests", time_ms=0)
 EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)

@@ -25,10 +25,12 @@ from pydantic.alias_generators import to_camel
 from tests.support.examples import examples
 
 from sixfold import row_codec
-from sixfold.devtools.samples import build_sample
-from sixfold_events import DecodeError, Event, EventDefinitionError, Field, avro, cloudevents, event_type, json_format
+from sixfold.operations.replay.samples import build_sample
+from sixfold_events import DecodeError, Event, EventDefinitionError, Field, event_type
 from sixfold_events.errors import EventDataError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 T = TypeVar("T")
 ATTRIBUTES = cloudevents.Attributes(id="1", type="odd", source="/tests", time_ms=0)
@@ -529,7 +531,7 @@ def test_an_avro_error_advises_json_if_that_can_store_the_value(text: str) -> No
 def test_dataclasses_work_without_importing_pydantic() -> None:
     program = """
 import dataclasses, sys
-from sixfold import clock, event_type, publisher, row_codec
+from sixfold.machine import clock; from sixfold import event_type; from sixfold import publisher; from sixfold import row_codec
 for name in ("avro", "json"):
     cls = event_type(format=name)(dataclasses.make_dataclass("Order", [("count", int)]))
     publisher.create_record(cls(1), source="/", clock=clock.SystemClock())

@@ -2,7 +2,8 @@
 
 import msgspec
 
-from sixfold_events import Event, avro, conversion
+from sixfold_events import Event
+from sixfold_events.formats import avro, conversion
 
 
 class Address(msgspec.Struct):

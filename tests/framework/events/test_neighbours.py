@@ -24,9 +24,9 @@ from sixfold.process import Process
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.supervisor import listener
-from sixfold.worker.decoder import create_decoder
+from sixfold.worker.processing.decoder import create_decoder
 from sixfold_events import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 CASES = json.loads(Path(__file__).with_name("neighbours.json").read_text())["cases"]
 WAIT = define_message("Wait", wait=duration_pb2.Duration, at=timestamp_pb2.Timestamp)

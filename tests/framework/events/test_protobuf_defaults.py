@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from google.protobuf import descriptor_pb2
 
-from sixfold_events import Event, protobuf_format
+from sixfold_events import Event
 from sixfold_events.errors import EventDataError
+from sixfold_events.formats import protobuf_format
 
 
 class Options(Event, format=descriptor_pb2.FileOptions):

@@ -20,7 +20,8 @@ from pydantic import BaseModel, Field, create_model
 from tests.support.examples import examples
 
 from sixfold import row_codec
-from sixfold_events import json_format, round_trip
+from sixfold_events.classes import round_trip
+from sixfold_events.formats import json_format
 
 
 class Color(enum.StrEnum):

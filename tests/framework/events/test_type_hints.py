@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from sixfold import row_codec
-from sixfold_events import Event, avro, json_format
+from sixfold_events import Event
+from sixfold_events.formats import avro, json_format
 
 DAY = date(2030, 1, 2)
 

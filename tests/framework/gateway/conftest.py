@@ -15,13 +15,13 @@ from tests.support.system import run_gateway_service
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import bus
-from sixfold import clock as clocks
-from sixfold.auth import credentials
 from sixfold.catalog import load_catalog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import login_limit
+from sixfold.machine import clock as clocks
+from sixfold.network import credentials
+from sixfold.network.tls import trust
 from sixfold.process import Process
-from sixfold.tls import trust
 
 
 class RunningGateway(NamedTuple):

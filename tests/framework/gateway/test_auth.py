@@ -19,12 +19,12 @@ from tests.framework.gateway.conftest import RunningGateway
 from tests.support.records import read_all
 
 from sixfold import capability
-from sixfold.auth import credentials
 from sixfold.catalog import load_catalog
 from sixfold.gateway import auth, dashboard_routes, signed_requests
 from sixfold.gateway.events_api import routes as event_routes
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Gateway, Route
+from sixfold.network import credentials
 from sixfold_functions.shared.aws.endpoint import AwsEndpoint, AwsRequest
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -14,8 +14,9 @@ from tests.support.records import read_all
 
 from sixfold import bus, errors
 from sixfold.catalog import SAMPLES
-from sixfold_events import Event, avro, json_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import Event
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

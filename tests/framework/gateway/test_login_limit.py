@@ -14,10 +14,10 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 from tests.framework.gateway.conftest import running
 
-from sixfold import clock as clocks
 from sixfold.gateway import login_limit
 from sixfold.gateway.login_limit import FAILURES_MAX
-from sixfold.gateway_client import Signature
+from sixfold.machine import clock as clocks
+from sixfold.network.gateway_client import Signature
 
 
 class StoppedClock(clocks.SystemClock):

@@ -16,7 +16,6 @@ from tests.support import waiting
 from tests.support.records import read_all
 
 from sixfold import Batch, Breaker, Retry, TimeOrder, bus, errors, topics
-from sixfold import clock as clocks
 from sixfold import function as declare_function
 from sixfold.catalog import SAMPLES, load_catalog
 from sixfold.clock_guard import ClockGuard
@@ -34,6 +33,7 @@ from sixfold.gateway.function_status import (
     estimate_quantile,
 )
 from sixfold.gateway.routes import Gateway
+from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock

@@ -10,10 +10,10 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold.auth.credentials import Principal
 from sixfold.gateway import Route, permissions
 from sixfold.gateway.app import mount
 from sixfold.gateway.aws.service import Address, Call, Service
+from sixfold.network.credentials import Principal
 from sixfold_functions.shared.aws.endpoint import AwsEndpoint, AwsRequest
 
 ACTION = "sts:GetCallerIdentity"

@@ -17,9 +17,9 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from tests.framework.gateway.conftest import RunningGateway
 
-from sixfold.auth import credentials, sigv4
-from sixfold.auth.credentials import Principal
 from sixfold.gateway import auth, signed_requests
+from sixfold.network import credentials, sigv4
+from sixfold.network.credentials import Principal
 
 NOW = datetime.datetime(2014, 11, 13, 17, 0, 0, tzinfo=datetime.UTC)
 SECRET = "a secret"

@@ -34,13 +34,14 @@ from tests.framework.gateway.test_auth import all_routes, example_path
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.catalog import Catalog
 from sixfold.cli import deep_checks, doctor
 from sixfold.files import system_file
 from sixfold.gateway import guard, http_protocol
-from sixfold.tls import authority, certificates, settings, trust
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
+from sixfold.network.tls import authority, certificates, settings, trust
 from sixfold_functions.shared.aws import gateway_client
 from sixfold_functions.shared.root_key import sync
 

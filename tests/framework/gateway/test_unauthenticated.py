@@ -26,10 +26,10 @@ from tests.support.records import read_all
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway import http_protocol, server, signed_requests
 from sixfold.gateway.host_names import HostNames
+from sixfold.network import credentials
 from sixfold_functions.shared.aws import endpoint
 
 ASSUME = b"Action=AssumeRoleWithWebIdentity&Version=2011-06-15"

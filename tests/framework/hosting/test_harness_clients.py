@@ -16,21 +16,11 @@ from tests.framework.hosting.fastapi_front import api, lifespan, shop
 from tests.framework.hosting.shop import create_shop
 from tests.support import buses, naming
 
-from sixfold import (
-    App,
-    Context,
-    Event,
-    Field,
-    FunctionStoppedError,
-    PermanentError,
-    TemporaryError,
-    Tumbling,
-    extras,
-    function,
-)
+from sixfold import App, Context, Event, Field, FunctionStoppedError, PermanentError, TemporaryError, Tumbling, function
 from sixfold.bus import NewRecord
 from sixfold.declaration.functions import DuplicateFunctionError
 from sixfold.errors import DeclarationError, UsageError
+from sixfold.machine import extras
 from sixfold.testing import Harness, SyncHarness, UnexpectedDeadLetterError, simulation
 
 HOURS = Tumbling(name="hours", size_s=3600, grace_s=0, initial=0, add=operator.add)

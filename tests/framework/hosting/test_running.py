@@ -30,7 +30,7 @@ from sixfold.errors import DeclarationError, UsageError
 from sixfold.invocation.resources import ResourceError
 from sixfold.supervisor import formats
 from sixfold.telemetry import logs
-from sixfold.worker import handler_call
+from sixfold.worker.calls import handler_call
 
 
 class Ping(Event, key="name"):

@@ -28,7 +28,7 @@ from sixfold.client.sync_client import ClientTimeoutError
 from sixfold.errors import UsageError
 from sixfold.testing import SyncHarness
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 ROOT = Path(__file__).parents[3]
 

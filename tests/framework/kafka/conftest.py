@@ -18,7 +18,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 @contextlib.asynccontextmanager

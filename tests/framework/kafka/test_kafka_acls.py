@@ -23,7 +23,7 @@ from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 APP = ("--app", "tests.support.acl_app:app")
 # Kafka's codes: https://kafka.apache.org/protocol.html, CreateAcls.

@@ -30,7 +30,7 @@ from sixfold.bus.kafka.client import pacing
 from sixfold.bus.kafka.export import importer
 from sixfold.files import system_file
 from sixfold.process import Process
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 from sixfold_functions.backup import keys, restore, volumes
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.pipeline.api import secret_files

@@ -9,7 +9,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from sixfold import Batch, BatchContext, PermanentError, function
 from sixfold.bus import TopicSpec
 from sixfold.testing import Harness
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.failures.dead_letters import DeadLetters
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.integrity]
 

@@ -30,7 +30,6 @@ from tests.support.records import (
 )
 from tests.support.timeouts import TIMEOUT_FACTOR
 
-from sixfold import clock as clocks
 from sixfold.bus.base import (
     Bus,
     BusError,
@@ -50,6 +49,7 @@ from sixfold.bus.kafka.client import sender
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.offsets import OffsetReader
+from sixfold.machine import clock as clocks
 
 pytestmark = pytest.mark.kafka
 

@@ -29,7 +29,7 @@ from sixfold.bus.kafka.state.tables import Tables
 from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.timeout(300)]
 PARTITIONS = 4

@@ -23,18 +23,18 @@ from tests.support.handler_messages import FILE, read_messages
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import Batch, Context, Event, Publisher, TableSpec, function
-from sixfold import clock as clocks
 from sixfold.aws_lambda import lambda_function
 from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec, reader, record_format
 from sixfold.bus.base import EncodedRecord
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.errors import UsageError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness
 from sixfold.worker import runner
-from sixfold.worker.dead_letters import DeadLetters, parse_dead_letter
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures.dead_letters import DeadLetters, parse_dead_letter
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 RUN = uuid.uuid4().hex[:8]

@@ -17,7 +17,7 @@ from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.settings import KafkaSettings
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.needs("ip")]
 

@@ -15,9 +15,10 @@ from structlog.testing import capture_logs
 from tests.support import brokers, waiting
 from tests.support.payments import Payments
 
-from sixfold import TableSpec, times
+from sixfold import TableSpec
 from sixfold.bus import TopicPartition
 from sixfold.bus.reader import read_to_end
+from sixfold.machine import times
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600), pytest.mark.integrity]
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "mirror-maker.md"

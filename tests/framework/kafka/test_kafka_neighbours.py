@@ -19,8 +19,9 @@ from sixfold import Context, Event, Publisher, function
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.worker import dead_letters, runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker import runner
+from sixfold.worker.failures import dead_letters
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600), pytest.mark.integrity]
 NEIGHBOURS = Path(__file__).parents[2] / "support" / "kafka" / "neighbours"

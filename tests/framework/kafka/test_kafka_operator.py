@@ -16,8 +16,8 @@ from tests.support.waiting import eventually_sync
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusRejectedError, NewRecord, TopicSpec
 from sixfold.process import Process
-from sixfold.worker import pause
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.control import pause
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
 APP = """

@@ -23,14 +23,15 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.payments import DEADLINE_S, Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
-from sixfold import Publisher, TableSpec, times
+from sixfold import Publisher, TableSpec
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus, reader
 from sixfold.bus.base import BusUnavailableError, NewRecord, PositionError
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.state import queries
 from sixfold.supervisor import entrypoint
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 from sixfold_functions.aws_lambda import event_source_mappings
 from sixfold_functions.aws_lambda.topics import MAPPINGS

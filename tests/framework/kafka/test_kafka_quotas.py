@@ -29,8 +29,8 @@ from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.worker import runner
-from sixfold.worker.settings import WorkerSettings
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.control.settings import WorkerSettings
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]
 RATE = 200 * 1024

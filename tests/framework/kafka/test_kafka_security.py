@@ -34,10 +34,10 @@ from sixfold.bus import open_bus
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, NewRecord, TopicPartition
 from sixfold.bus.partitioner import select_partition
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import kafka_acls
 from sixfold.files import system_file
+from sixfold.generate import kafka_acls
 from sixfold.publisher import create_record
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.timeout(300)]
 SECRETS = (secured.ROOT_PASSWORD, secured.PASSWORD, "not-the-password", "clients-secret", "keys-password")

@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 from tests.support import buses, members, naming, waiting
 from tests.support.records import build_changelog_records, create_topic, publish_numbers
 
-from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import Bus, Cleanup, Consumer, FencedError, TopicPartition, TopicSpec
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.state import restore
 from sixfold.bus.kafka.state.store import StateStore
+from sixfold.machine import clock as clocks
 
 pytestmark = pytest.mark.kafka
 NEVER_S = 3600.0

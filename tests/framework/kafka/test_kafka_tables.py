@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
-from tests.framework.test_table_files import import_lines
+from tests.framework.operations.test_table_files import import_lines
 from tests.support import brokers, buses, disks, members, naming, waiting
 from tests.support.payments import Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values

@@ -35,8 +35,8 @@ from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.worker import runner
-from sixfold.worker.settings import DEFAULT
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.control.settings import DEFAULT
+from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow]
 

@@ -18,17 +18,18 @@ from tests.support.naming import Names
 from tests.support.waiting import deliver, eventually
 
 from sixfold import App, Batch, BatchContext, Context, Event, Publisher, Retry, function, topics
-from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools import invoke
+from sixfold.machine import clock as clocks
+from sixfold.operations.replay import invoke
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing import Harness
 from sixfold.worker import runner
-from sixfold_events import avro, canonical, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro, canonical
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import RequestFailed, SchemaAnnounced
 
 CLOCK = clocks.SystemClock()
@@ -203,8 +204,8 @@ async def test_a_reader_finds_newly_announced_schemas(bus: Bus, names: Names) ->
 
 
 FROZEN = """
-from sixfold_events import Event, avro
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import Event; from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 
 class Car(Event, type="car", key="plate"):
     plate: str

@@ -24,7 +24,7 @@ from sixfold.schema_registry.settings import (
     format_subject_name,
     from_environment,
 )
-from sixfold_events import avro, canonical
+from sixfold_events.formats import avro, canonical
 
 SCHEMA_RESPONSE = StubResponse(200, {"schema": canonical.to_text(V1)})
 UNAVAILABLE_RESPONSE = StubResponse(503, {"error_code": 50301, "message": "no leader"})

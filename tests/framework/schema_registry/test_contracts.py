@@ -17,18 +17,19 @@ from tests.support import orders_pb2, servers
 from tests.support.waiting import deliver
 
 from sixfold import Batch, Event, Retry, Tombstone, function
-from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
-from sixfold.devtools import recording
+from sixfold.machine import clock as clocks
+from sixfold.operations.replay import recording
 from sixfold.process import Process
 from sixfold.schema_registry import IncompatibleError, UnusableSchemaError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings, from_environment
 from sixfold.supervisor import listener
 from sixfold.testing import Harness
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import avro, plain
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events.formats import avro
+from sixfold_events.records import plain
+from sixfold_events.records.type_registry import TypeRegistry
 
 PREFIX = avro.build_id_prefix(4).prefix
 

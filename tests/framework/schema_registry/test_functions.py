@@ -34,16 +34,17 @@ from tests.support import brokers, buses, orders_pb2
 from tests.support.waiting import deliver
 
 from sixfold import Batch, BatchContext, Context, Event, Publisher, Retry, Tombstone, function
-from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver, open_schemas
 from sixfold.schema_registry.settings import from_environment
 from sixfold.testing import Harness
-from sixfold_events import DecodeError, avro, canonical
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError
+from sixfold_events.formats import avro, canonical
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 
 RETRY = Retry(attempts_max=100, backoff_s=0.01, backoff_max_s=0.05)

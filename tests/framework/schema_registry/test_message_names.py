@@ -19,9 +19,10 @@ from tests.framework.cli.commands import Sixfold
 from tests.support import buses, orders_pb2, servers
 
 from sixfold import Event, Field, function
-from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicSpec
-from sixfold.devtools import event_class, invoke
+from sixfold.generate import event_class
+from sixfold.machine import clock as clocks
+from sixfold.operations.replay import invoke
 from sixfold.outcomes import Skip, SkipReason
 from sixfold.process import Process
 from sixfold.schema_registry import RegistryUnavailableError, UnusableSchemaError, resolver
@@ -29,9 +30,11 @@ from sixfold.schema_registry.resolver import SchemaResolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.supervisor import listener
 from sixfold.testing import Harness
-from sixfold.worker.decoder import create_decoder
-from sixfold_events import DecodeError, avro, plain, protobuf_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing.decoder import create_decoder
+from sixfold_events import DecodeError
+from sixfold_events.formats import avro, protobuf_format
+from sixfold_events.records import plain
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Cancelled(Event, topic="shop", format=orders_pb2.OrderCancelled):

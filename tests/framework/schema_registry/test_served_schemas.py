@@ -17,16 +17,16 @@ from tests.support import buses, orders_pb2, servers
 from tests.support.waiting import deliver
 
 from sixfold import Batch, Event, function
-from sixfold import clock as clocks
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
+from sixfold.machine import clock as clocks
 from sixfold.schema_registry import RegistryError, resolver
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.supervisor import listener
 from sixfold.testing import Harness
-from sixfold_events import avro, references
+from sixfold_events.formats import avro, references
 
 
 class Address(msgspec.Struct):

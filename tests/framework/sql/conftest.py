@@ -12,8 +12,8 @@ from tests.conftest import missing
 from tests.framework.sql.bank import SERVERS, Bank
 from tests.support import postgresql
 
-from sixfold_functions.mysql import engine
-from sixfold_functions.shared import debian
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from django.db import connections, transaction
 from tests.framework.sql.bank import Booked, Deposited
 
 from sixfold import Context, errors, function
-from sixfold.devtools.invoke import invoke
+from sixfold.operations.replay.invoke import invoke
 from sixfold.testing import Faults, Harness, SyncHarness
 
 MODELS = """

@@ -13,7 +13,7 @@ from tests.framework.sql.bank import RETENTION, Bank, Booked, Deposited
 from sixfold import Context, errors, function
 from sixfold.aws_lambda import invoke as lambda_invoke
 from sixfold.declaration.functions import AnyFunction
-from sixfold.devtools.invoke import invoke, invoke_from
+from sixfold.operations.replay.invoke import invoke, invoke_from
 from sixfold.testing import Harness
 
 DEPOSIT = Deposited(account="ada", number=1)

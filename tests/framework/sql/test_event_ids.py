@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 from tests.framework.sql.bank import Bank, Deposited
 
 from sixfold import Context, Event, function
-from sixfold.clock import now_ms
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine.clock import now_ms
 from sixfold.publisher import Publisher
 from sixfold.testing import Harness
 

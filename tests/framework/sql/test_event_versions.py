@@ -13,7 +13,7 @@ from tests.framework.sql.bank import Bank, Deposited
 from tests.support import buses
 
 from sixfold import Context, Event, Field, Tombstone, function
-from sixfold.clock import SystemClock
+from sixfold.machine.clock import SystemClock
 from sixfold.schema_registry.resolver import decode_with_lookup
 from sixfold.schema_registry.settings import from_environment
 from sixfold.testing import Harness

@@ -26,8 +26,8 @@ from tests.support.waiting import eventually
 
 from sixfold import errors
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, NewRecord, Position
-from sixfold.clock import SystemClock
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine.clock import SystemClock
 from sixfold.sql import outbox_table, poller
 from sixfold.sql.relay import RETRY_BATCHES, RETRY_INTERVAL, STALL_S, Relay
 from sixfold.sql.sqlalchemy import Outbox

@@ -20,7 +20,7 @@ import pytest
 from tests.support import buses, waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.supervisor import (
     child,
@@ -35,8 +35,8 @@ from sixfold.supervisor import (
 from sixfold.supervisor.base import Supervisor
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
-from sixfold.worker import settings
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.control import settings
+from sixfold_events.records.type_registry import TypeRegistry
 
 QUICK = RestartPolicy(backoff_s=0.01, backoff_max_s=0.05, stop_s=0.5)
 
@@ -75,7 +75,7 @@ BLOCKS_ONCE = """
 import asyncio, sys, threading
 from pathlib import Path
 from sixfold.supervisor import entrypoint, supervisor_channel, startup
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 supervisor_channel.HEARTBEAT_INTERVAL_S = {alive_s}
 

@@ -19,13 +19,13 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-from sixfold import bus, clock
+from sixfold import bus; from sixfold.machine import clock
 from sixfold.catalog import load_catalog
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 from sixfold.gateway import app
 from sixfold.process import Process
 from sixfold.supervisor import forkserver, spawn
-from sixfold_functions.kms import aws_json, signed_requests
+from sixfold_functions.kms.serve import aws_json; from sixfold_functions.kms.serve import signed_requests
 
 forkserver.preload((), (*spawn.GATEWAY, *bus.get_backend_modules("embedded:")))
 

@@ -20,11 +20,11 @@ from tests.support.waiting import eventually
 from sixfold import Context, Event, Field, bus, errors, function, service
 from sixfold.capability import Capability
 from sixfold.catalog import SYSTEM, Catalog, load_catalog
-from sixfold.clock import SystemClock
 from sixfold.files import system_file
+from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
 from sixfold.supervisor import base, child, control, plan, supervisor
-from sixfold_functions.deploy import signed_command
+from sixfold_functions.deploy.instances import signed_command
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 
 

@@ -24,10 +24,10 @@ from sixfold import (
     function,
 )
 from sixfold.bus import Bus, Position, open_bus
-from sixfold.devtools.invoke import Invocation, invoke
+from sixfold.operations.replay.invoke import Invocation, invoke
 from sixfold.process import Process
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetter
+from sixfold.worker.failures.dead_letters import DeadLetter
 
 
 class Placed(Event, key="order_id", topic="orders", version=2, compatibility="BACKWARD"):

@@ -31,9 +31,9 @@ from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpe
 from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.declaration.functions import Ordering
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker.decoder import EventDecoder
+from sixfold.worker.ordering.queues import QueueSet, Run
 from sixfold.worker.partition import Partition
-from sixfold.worker.queues import QueueSet, Run
+from sixfold.worker.processing.decoder import EventDecoder
 
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
 

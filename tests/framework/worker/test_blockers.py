@@ -17,14 +17,14 @@ from tests.framework.sample_events import Order
 from tests.support.waiting import eventually
 
 from sixfold import Event, Retry, Run, StepContext, function, step, workflow
-from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.cli import functions as function_commands
+from sixfold.machine import clock as clocks
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import blockers
-from sixfold.worker.queues import WaitingKey
+from sixfold.worker.ordering import blockers
+from sixfold.worker.ordering.queues import WaitingKey
 from sixfold.workflows.functions import build_functions
 from sixfold_events.types.system import Blocker
 

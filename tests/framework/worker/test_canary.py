@@ -16,7 +16,7 @@ from sixfold.bus.base import Placement, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.dead_letters import CanaryStoppedError
+from sixfold.worker.failures.dead_letters import CanaryStoppedError
 
 CANARY = dataclasses.replace(LIMITS, version="new", stops_at_dead_letter=True)
 RETRY = Retry(attempts_max=3, backoff_s=0.01)

@@ -16,8 +16,8 @@ from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.telemetry.metrics import Counters
 from sixfold.testing import simulation
 from sixfold.worker.committer import Committer
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.partition import Partition
-from sixfold.worker.settings import WorkerSettings
 
 SETTINGS = WorkerSettings()
 LAG_S_MAX = 0.5

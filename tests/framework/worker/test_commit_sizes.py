@@ -12,8 +12,8 @@ import pytest
 from sixfold.bus.base import NewRecord, TopicPartition
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.partition import Partition
-from sixfold.worker.settings import WorkerSettings
 
 RESULT_BYTES = 32 * 1024
 SETTINGS = WorkerSettings()

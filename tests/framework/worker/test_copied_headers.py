@@ -11,17 +11,18 @@ import pytest
 from tests.framework.sample_events import batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, PermanentError, Retry, function, origin, outcomes, publisher
-from sixfold.bus import NewRecord, TopicSpec, binding, reader
+from sixfold import Context, Event, PermanentError, Retry, function, outcomes, publisher
+from sixfold.bus import NewRecord, TopicSpec, binding, origin, reader
 from sixfold.bus.base import Header, Record
 from sixfold.cli import output
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation import request_reply
-from sixfold.search import tree
+from sixfold.operations.search import tree
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetters
-from sixfold_events import avro, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.failures.dead_letters import DeadLetters
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Payment(Event, topic="payments", key="account", format="json"):

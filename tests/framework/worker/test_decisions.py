@@ -19,9 +19,9 @@ from sixfold.declaration.functions import Breaker, Ordering
 from sixfold.errors import UsageError
 from sixfold.invocation.context import UndeclaredTableError
 from sixfold.invocation.plain_outputs import UndeclaredEmitError
-from sixfold.worker import retry
+from sixfold.worker.failures import retry
+from sixfold.worker.ordering.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState, to_ranges
-from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.worker import JOINING_CHECKS, STUCK_CHECKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
 

@@ -25,11 +25,11 @@ from tests.support.waiting import deliver, eventually, wait_until_equal
 from sixfold import Context, EffectivelyOnce, PermanentError, Retry, TableSpec, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
-from sixfold.clock import SystemClock
 from sixfold.declaration.functions import SEEN_TABLE, AnyFunction
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetters, find_unknown_functions
-from sixfold_events import cloudevents
+from sixfold.worker.failures.dead_letters import DeadLetters, find_unknown_functions
+from sixfold_events.records import cloudevents
 
 
 def order(number: int, **attributes: Any) -> NewRecord:

@@ -16,7 +16,8 @@ from structlog.testing import capture_logs
 from tests.framework.sample_events import StoredRows
 from tests.support.examples import seeds
 
-from sixfold import Context, Publisher, TimeOrder, Tumbling, errors, function, origin, outcomes
+from sixfold import Context, Publisher, TimeOrder, Tumbling, errors, function, outcomes
+from sixfold.bus import origin
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
 from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow

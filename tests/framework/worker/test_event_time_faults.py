@@ -12,8 +12,9 @@ from sixfold import PER_PARTITION, Context, function
 from sixfold.bus.base import State, TopicPartition, TopicSpec
 from sixfold.state.expiry import Expiry
 from sixfold.testing import Harness, simulation
-from sixfold.worker.event_time import partition, rounds
-from sixfold.worker.settings import DEFAULT
+from sixfold.worker.control.settings import DEFAULT
+from sixfold.worker.event_time import partition
+from sixfold.worker.timers import rounds
 from sixfold.worker.worker import Worker
 from sixfold_events import Event
 

@@ -12,12 +12,12 @@ from tests.framework.sample_events import Order
 from tests.support.waiting import eventually
 
 from sixfold import Batch, Event, Field, PerKey, Retry, encryption, function
-from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, DiskFullError
 from sixfold.concurrency import repeat_filter
+from sixfold.machine import clock as clocks
 from sixfold.telemetry import failing_records
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker import retry
+from sixfold.worker.failures import retry
 from sixfold_events.types.system import FailingRecord, FunctionReport
 
 WAITS = {"attempts_max": 1000, "backoff_s": 2, "backoff_max_s": 2, "jitter": 0}

@@ -33,12 +33,12 @@ from tests.support.waiting import deliver, eventually, wait_until_equal
 from sixfold import Context, Event, Retry, TemporaryError, function
 from sixfold.bus import BusRejectedError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import Header, Record
-from sixfold.clock import SystemClock
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.invocation import request_reply
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.failures.dead_letters import DeadLetters
 from sixfold.worker.partition import Partition
 
 
@@ -422,7 +422,7 @@ async def test_an_undeclared_use_stops_a_cpu_bound_function() -> None:
 async def test_a_cpu_bound_process_ends_with_its_parent() -> None:
     script = """
 import asyncio
-from sixfold.worker import executor
+from sixfold.worker.calls import executor
 from tests.support.cpu_app import work
 async def main():
     print((await executor.HandlerProcess(work)._ensure_started()).pid, flush=True)

@@ -10,10 +10,10 @@ from tests.support import brokers, buses, naming
 from tests.support.records import create_topic
 from tests.support.waiting import CLOCK, wait_until_equal
 
-from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, FencedError, NewRecord, Record, TopicPartition
-from sixfold.worker import dead_letters
+from sixfold.machine import clock as clocks
+from sixfold.worker.failures import dead_letters
 
 
 class Queue:

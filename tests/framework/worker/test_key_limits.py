@@ -18,8 +18,8 @@ from sixfold.bus import TopicPartition, TopicSpec, offset_metadata
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker.dead_letters import DeadLetters
-from sixfold.worker.fetcher import Fetcher
+from sixfold.worker.failures.dead_letters import DeadLetters
+from sixfold.worker.fetching.fetcher import Fetcher
 
 TOPICS = [TopicSpec(name="hooks", partitions=1)]
 

@@ -24,10 +24,11 @@ from sixfold.declaration import key_by
 from sixfold.process import Process
 from sixfold.testing import LIMITS
 from sixfold.topics import TICKS
-from sixfold.worker import lost_input, runner
+from sixfold.worker import runner
+from sixfold.worker.fetching import lost_input
 from sixfold.workflows.functions import build_functions
 from sixfold.workflows.inbox import STATUS_SUFFIX
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Shop:

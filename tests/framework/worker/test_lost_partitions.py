@@ -10,10 +10,10 @@ from tests.support.records import create_topic, read_values
 
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.telemetry.metrics import Counters
-from sixfold.worker import dead_letters
 from sixfold.worker.committer import Committer
+from sixfold.worker.control.settings import DEFAULT
+from sixfold.worker.failures import dead_letters
 from sixfold.worker.partition import Partition
-from sixfold.worker.settings import DEFAULT
 
 
 @pytest.mark.parametrize("kind", ["output without an offset", "rejected dead letter"])

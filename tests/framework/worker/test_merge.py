@@ -19,11 +19,11 @@ from tests.support.examples import seeds
 from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Event, Publisher, Retry, TemporaryError, function
-from sixfold import clock as clocks
 from sixfold.bus import Bus, NewRecord, TopicSpec
+from sixfold.machine import clock as clocks
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
-from sixfold.worker import merge
-from sixfold_events import cloudevents
+from sixfold.worker.fetching import merge
+from sixfold_events.records import cloudevents
 
 TYPES = (Order, Bill, Payment)
 SMALL = dataclasses.replace(LIMITS, fetch_records_max=5, backlog_records_max=20, parked_bytes_max=4_000)

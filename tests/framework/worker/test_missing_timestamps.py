@@ -14,7 +14,7 @@ from sixfold.bus.embedded import record_batch
 from sixfold.cli import output
 from sixfold.testing import Harness
 from sixfold.workflows import deadlines, inbox
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Pay(Event, topic="untimed.pay", key="account"):

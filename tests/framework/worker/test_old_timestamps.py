@@ -8,11 +8,11 @@ import operator
 
 import msgspec
 import pytest
-from tests.framework.test_repair import Incident
+from tests.framework.operations.test_repair import Incident
 
 from sixfold import Context, Hopping, Session, Tumbling, function
 from sixfold.bus.base import NewRecord, TopicSpec
-from sixfold.clock import now_ms
+from sixfold.machine.clock import now_ms
 from sixfold.state import window_store, windows
 from sixfold.testing import Harness, ManualClock
 

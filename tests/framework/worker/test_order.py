@@ -27,7 +27,7 @@ from sixfold import Batch, BatchContext, Context, Retry, TemporaryError, functio
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.fetcher import Fetcher
+from sixfold.worker.fetching.fetcher import Fetcher
 
 TWO = [TopicSpec(name="shop.orders", partitions=2)]
 FIRST = TopicPartition("shop.orders", 0)

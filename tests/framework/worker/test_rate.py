@@ -19,7 +19,7 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.gateway import function_status
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock, simulation
-from sixfold.worker.rate_schedule import Schedule
+from sixfold.worker.calls.rate_schedule import Schedule
 from sixfold.worker.runner import Reporter
 
 HOUR_S = 3600.0

@@ -12,9 +12,10 @@ from sixfold.bus.base import Header, Record
 from sixfold.bus.header_columns import HeaderColumns
 from sixfold.invocation import outputs
 from sixfold.state import deduplication
-from sixfold.worker import decoder
-from sixfold_events import DecodeError, avro
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.processing import decoder
+from sixfold_events import DecodeError
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 
 NAMES = sorted({*outputs.CAUSE_HEADERS, *deduplication.DIGEST_HEADERS, "tenant", avro.HEADER})
 HEADER_VALUES = [None, b"", b"a", b"/apps/shop", b"/functions/f", b"b" * 40, "é".encode(), b"\xff"]

@@ -15,17 +15,19 @@ from tests.support import naming
 from tests.support.waiting import wait_until_equal
 
 from sixfold import ALL, Batch, Context, EffectivelyOnce, Event, PermanentError, Retry, TableSpec, function
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, Cleanup, NewRecord, Placement, TopicPartition, TopicSpec
-from sixfold.clock import SystemClock
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
+from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
 from sixfold.testing import Harness, simulation
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import dead_letters, redrive_order, runner
-from sixfold.worker.dead_letters import DeadLetter, DeadLetters
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker import runner
+from sixfold.worker.failures import dead_letters
+from sixfold.worker.failures.dead_letters import DeadLetter, DeadLetters
+from sixfold.worker.processing import redrive_order
+from sixfold_events.records.type_registry import TypeRegistry
 
 
 class Moved(Event, type="home.moved", key="person"):

@@ -15,10 +15,10 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Batch, BatchContext, PermanentError, Retry, SyncBatchContext, TemporaryError, errors, function
 from sixfold.bus import NewRecord, TopicPartition, offset_metadata
 from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
-from sixfold.devtools.dry_run import DryRun
 from sixfold.operations import rewind
+from sixfold.operations.replay.dry_run import DryRun
 from sixfold.testing import LIMITS, Harness
-from sixfold.worker.dead_letters import DeadLetters, RedriveResult, create_placeholder
+from sixfold.worker.failures.dead_letters import DeadLetters, RedriveResult, create_placeholder
 
 pytestmark = pytest.mark.integrity
 PARTITION = TopicPartition("shop.orders", 0)

@@ -18,9 +18,9 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.declaration.topology import Topology
 from sixfold.operations import rewind
 from sixfold.testing import Harness
-from sixfold.worker.queues import QueuedRecord, Run, iter_records
-from sixfold.worker.row_locks import DISTANCE_MAX, LockingPartition
-from sixfold.worker.settings import DEFAULT
+from sixfold.worker.control.settings import DEFAULT
+from sixfold.worker.ordering.queues import QueuedRecord, Run, iter_records
+from sixfold.worker.ordering.row_locks import DISTANCE_MAX, LockingPartition
 
 FIRST = TopicPartition("shop.orders", 0)
 PATIENT = Retry(backoff_s=10)

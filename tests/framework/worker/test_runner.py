@@ -27,17 +27,17 @@ from tests.support.waiting import CLOCK, deliver, eventually
 from tests.support.wrapped import WrappedBus
 
 from sixfold import Batch, BatchContext, Breaker, Context, Event, Retry, TemporaryError, function
-from sixfold import clock as clocks
 from sixfold.bus import BusRejectedError, NewRecord, TopicSpec
 from sixfold.bus.base import Bus
 from sixfold.declaration.functions import AnyFunction
 from sixfold.invocation.plain_outputs import UndeclaredEmitError
+from sixfold.machine import clock as clocks
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import runner
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.runner import FunctionRunner, create_topics, run_functions
-from sixfold.worker.settings import WorkerSettings
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 
 

@@ -31,10 +31,10 @@ from sixfold import (
 )
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
-from sixfold.clock import SystemClock
 from sixfold.declaration.functions import SEEN_TABLE
+from sixfold.machine.clock import SystemClock
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker.run import RUN_BYTES_MAX
+from sixfold.worker.processing.run import RUN_BYTES_MAX
 
 TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1)]
 COUNT = 300

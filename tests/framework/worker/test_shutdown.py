@@ -34,7 +34,8 @@ from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPa
 from sixfold.bus.base import Placement
 from sixfold.declaration.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
-from sixfold.worker import runner, settings
+from sixfold.worker import runner
+from sixfold.worker.control import settings
 from sixfold.worker.worker import STUCK_CHECKS, Worker
 from sixfold.workflows.functions import list_functions
 

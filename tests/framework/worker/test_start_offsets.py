@@ -11,10 +11,11 @@ from tests.framework.sample_events import ONE, Order
 from tests.support.waiting import eventually
 
 from sixfold import Context, function
-from sixfold import clock as clocks
 from sixfold.bus.base import NewRecord, TopicSpec
+from sixfold.machine import clock as clocks
 from sixfold.testing import LIMITS, Harness
-from sixfold.worker import runner, start_offsets
+from sixfold.worker import runner
+from sixfold.worker.control import start_offsets
 
 
 @pytest.mark.parametrize("is_supervised", [False, True])

@@ -29,7 +29,7 @@ from sixfold.invocation.sync_context import Portal
 from sixfold.state.window_store import ThreadTables
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
-from sixfold.worker.executor import HandlerExecutor
+from sixfold.worker.calls.executor import HandlerExecutor
 
 OPTIONS: dict[str, Any] = {"name": "count", "on": "numbers", "emits": "counts", "tables": "rows"}
 
@@ -118,7 +118,7 @@ async def test_earlier_results_are_committed_while_a_call_blocks_and_only_that_c
         may_end.set()
         await harness.until_idle()
         (letter,) = await harness.dead_letters(count)
-        assert (letter.offset, letter.error_type) == (25, "sixfold.worker.retry.AttemptTimeoutError")
+        assert (letter.offset, letter.error_type) == (25, "sixfold.worker.failures.retry.AttemptTimeoutError")
         assert await harness.table(count, "rows") == {"ada": 39}
     assert calls == [(number, 1) for number in range(40)]
 

@@ -16,7 +16,7 @@ from sixfold.bus import NewRecord, TopicSpec
 from sixfold.declaration.schedule import Cron, Interval, ScheduleError
 from sixfold.state import timers
 from sixfold.testing import Harness, ManualClock
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 from sixfold_events.types.system import ScheduleFired
 
 HOUR = datetime.timedelta(hours=1)

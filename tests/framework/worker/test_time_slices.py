@@ -10,7 +10,7 @@ from tests.framework.sample_events import Order
 
 from sixfold import Context, function
 from sixfold.testing import Harness
-from sixfold.worker.settings import LONG_SLICE_S, WorkerSettings
+from sixfold.worker.control.settings import LONG_SLICE_S, WorkerSettings
 from sixfold.worker.worker import Worker
 
 

@@ -17,8 +17,8 @@ from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.topics.checks import UnsafeTopicError
 from sixfold.worker import runner
-from sixfold.worker.settings import DEFAULT
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.worker.control.settings import DEFAULT
+from sixfold_events.records.type_registry import TypeRegistry
 
 CATALOG = load_catalog(only=["kms"])
 READS = [*CATALOG.function("kms.serve").reads, *CATALOG.function("kms.archive").reads]

@@ -22,7 +22,8 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold.testing import Faults, Harness, ManualClock
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import runner, timer_gate
+from sixfold.worker import runner
+from sixfold.worker.timers import timer_gate
 from sixfold.workflows import inbox, store, timeline, transition
 from sixfold.workflows.functions import build_functions
 

@@ -15,9 +15,8 @@ from tests.support import naming, waiting
 
 from sixfold import Event, Run, RunEndedError, RunNotFoundError, workflow
 from sixfold.bus import open_bus
-from sixfold.bus.kafka import positions, transactions
+from sixfold.bus.kafka import changelog, positions, transactions
 from sixfold.bus.kafka.client import aiokafka_internals
-from sixfold.bus.kafka.state import changelog
 from sixfold.testing import Harness, simulation
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import CommitBatch

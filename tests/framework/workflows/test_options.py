@@ -18,7 +18,7 @@ from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
 from sixfold.publisher import create_record
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker import changes
+from sixfold.worker.takeover import changes
 
 pytestmark = pytest.mark.integrity
 

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
-from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, times, workflow
-from sixfold import clock as clocks
+from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, workflow
 from sixfold.bus import TopicSpec
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.testing import LIMITS, Harness
 from sixfold.workflows import redrive, transition
 from sixfold.workflows.failures import StuckError

@@ -14,7 +14,7 @@ from tests.support.waiting import eventually
 from sixfold import Event, PermanentError, Run, outcomes, workflow
 from sixfold.bus.base import NewRecord
 from sixfold.testing import Harness
-from sixfold.worker.dead_letters import DeadLetters
+from sixfold.worker.failures.dead_letters import DeadLetters
 from sixfold.workflows import repeats, store
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.functions import build_functions

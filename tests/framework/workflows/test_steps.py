@@ -14,8 +14,8 @@ from tests.support.waiting import eventually
 from sixfold import Event, Retry, Run, StepContext, StepError, SyncStepContext, TemporaryError, step, workflow
 from sixfold.testing import Harness, ManualClock
 from sixfold.testing.harness import LIMITS
+from sixfold.worker.calls.executor import OverdueThreads
 from sixfold.worker.committer import Committer
-from sixfold.worker.executor import OverdueThreads
 from sixfold.workflows import inbox, scheduler, store
 
 ONCE = Retry(attempts_max=1)

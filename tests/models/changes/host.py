@@ -17,17 +17,17 @@ import structlog
 from tests.models.changes.application import Application
 from tests.models.changes.programs import Phase, Program, Version, draw_program
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusError
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.testing import LIMITS, simulation
 from sixfold.worker import runner
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 TIMEOUT_S = 240.0
 REJECTED_CODE = 3

@@ -15,7 +15,7 @@ from typing import Any
 
 from examples.demo.system import Shell
 
-from sixfold_functions.deploy.traffic import haproxy
+from sixfold_functions.deploy.balancers import haproxy
 
 NAME = "edge"
 

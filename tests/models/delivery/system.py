@@ -24,12 +24,12 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually, wait_for_next_ms
 
-from sixfold.auth import credentials
 from sixfold.files import system_file
-from sixfold.gateway_client import OperatorSignature
+from sixfold.network import credentials
+from sixfold.network.gateway_client import OperatorSignature
 from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions.backup import settings as backup_settings
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 from sixfold_functions.shared.root_key import root_key, unseal_secrets
 
 PIPELINE = """\

@@ -28,7 +28,7 @@ from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import log
 from sixfold_functions.mysql.replication.binlog import START
-from sixfold_functions.mysql.server import Server
+from sixfold_functions.mysql.server.server import Server
 from sixfold_functions.volume import client as volumes
 
 RUN_S_MAX = 1000.0
@@ -328,6 +328,6 @@ def _replace_surroundings() -> Iterator[None]:
         mock.patch.multiple(primary, PrimarySnapshots=backup.PrimarySnapshots),
         mock.patch.multiple(recovery, save_snapshot=backup.recover_snapshot),
         mock.patch.multiple(member, BinlogServer=engine.BinlogServer),
-        mock.patch("sixfold_functions.mysql.engine.listen", return_value=_Listener()),
+        mock.patch("sixfold_functions.mysql.engine.engine.listen", return_value=_Listener()),
     ):
         yield

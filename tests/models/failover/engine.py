@@ -18,11 +18,11 @@ from tests.models.failover import files as model
 from tests.models.failover.files import Files, Transaction
 from tests.models.failover.scheduler import Signal, Switch
 
-from sixfold_functions.mysql.cancelled_commits import Barrier
 from sixfold_functions.mysql.comparison.verdict import Verification
 from sixfold_functions.mysql.election import VERIFIED
 from sixfold_functions.mysql.errors import ApplyError, EngineError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.replication.cancelled_commits import Barrier
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
 from sixfold_functions.mysql.replication.protocol import build_packet
 

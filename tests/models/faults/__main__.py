@@ -22,9 +22,9 @@ from tests.models.faults import cell, runner
 from tests.models.faults.broken import MUTATIONS
 from tests.support import brokers
 
-from sixfold import clock as clocks
-from sixfold_functions.mysql import engine
-from sixfold_functions.shared import debian
+from sixfold.machine import clock as clocks
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 
 INSIDE = "--inside"
 TRACEBACK = b"Traceback (most recent call last)"

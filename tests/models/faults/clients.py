@@ -11,12 +11,12 @@ from pathlib import Path
 
 from tests.models.faults.history import Recorder
 
-from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError
 from sixfold.catalog import load_catalog
+from sixfold.machine import clock as clocks
 from sixfold_functions.volume.client import QuorumLostError, RequestRejectedError, VolumeClient
-from sixfold_functions.volume.node_client import CorruptLogError, NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import CorruptLogError, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 
 SESSIONS = 4

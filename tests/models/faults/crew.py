@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.models.faults import database
 from tests.support.checkout import ROOT
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.volume.protocol import placement
 
 POLL_INTERVAL_S = 0.2

@@ -18,7 +18,7 @@ from bench.mysql.databases import Database
 from tests.cloud.mysql.databases import writing
 from tests.models.mysql import contents
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 NAME = "shop"
 VOLUME = f"mysql-{NAME}"

@@ -14,7 +14,7 @@ from typing import Literal
 
 import msgspec
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

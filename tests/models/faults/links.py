@@ -9,11 +9,11 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from sixfold import platform
 from sixfold.bus import reader
 from sixfold.bus.base import Bus
+from sixfold.machine import platform
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import placement
 

@@ -18,8 +18,8 @@ from tests.models.faults.plan import Episode
 from tests.support import brokers, disks
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus.embedded import get_socket_path
+from sixfold.machine import clock as clocks
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.volume.protocol import link, placement
 

@@ -20,12 +20,13 @@ from tests.support import brokers, disks
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
-from sixfold_functions.volume import status, topics
+from sixfold.machine import clock as clocks
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.tracker import status
 
 LEVEL_S = 120.0
 READ_RECORDS = 2_000

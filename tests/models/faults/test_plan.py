@@ -14,7 +14,7 @@ from tests.models.faults import cell, history
 from tests.models.faults.history import Event, Operation, Progress, Recorder
 from tests.support.checkout import ROOT
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 IN_A_CELL = "import sys; from tests.models.faults import cell; sys.exit(cell.run(sys.argv[1:]))"
 ZONES = """

@@ -10,13 +10,13 @@ import contextlib
 import json
 from collections.abc import Callable, Mapping
 
-from sixfold.auth import sigv4
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam.sts import oidc
-from sixfold_functions.kms import aws_json
+from sixfold.network import sigv4
+from sixfold_functions.iam.tokens import oidc
 from sixfold_functions.kms.audit import checkpoints, entries
 from sixfold_functions.kms.crypto import ciphertext as blob
 from sixfold_functions.kms.crypto import encryption_context
+from sixfold_functions.kms.serve import aws_json
 from sixfold_functions.shared.policy import document, trust_policy
 
 NOW_S = 1_790_000_000

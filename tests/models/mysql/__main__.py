@@ -20,7 +20,7 @@ from tests.cloud.mysql import databases
 from tests.models.mysql import batches
 from tests.models.mysql.runner import KILL_MARIADB, KILL_PROCESS, SWITCHOVER, History, Runner
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 BATCH_SIZES = {"ddl": 5, "dml": 25}
 

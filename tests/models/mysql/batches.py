@@ -22,8 +22,8 @@ from tests.models.mysql.contents import Contents
 from tests.models.mysql.row_events import RowEvents
 from tests.models.mysql.sessions import Sessions
 
-from sixfold import clock as clocks
-from sixfold import times
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 
 STEPS = 40
 """The number of steps of a history before each failover. A step has one or several statements."""

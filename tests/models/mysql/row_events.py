@@ -18,12 +18,12 @@ from sixfold import bus
 from sixfold.bus import reader
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql import keys, topics
 from sixfold_functions.mysql.replication.binlog import parse_gtid
+from sixfold_functions.mysql.replication.tables import Name
 from sixfold_functions.mysql.rows import catalog, envelope
-from sixfold_functions.mysql.rows.tables import Name
 
 
 class Replay(NamedTuple):

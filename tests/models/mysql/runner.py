@@ -18,8 +18,8 @@ from tests.models.mysql.contents import Contents
 from tests.models.mysql.sessions import Sessions
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock as clocks
-from sixfold import times
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 
 STATEMENTS = 100
 """A history has at least this number of statements that succeed."""

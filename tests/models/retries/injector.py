@@ -35,7 +35,7 @@ import sixfold
 import sixfold_functions
 from sixfold.bus import changes
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 
 Moment = Literal["before", "after"]
 

@@ -23,7 +23,7 @@ from sixfold import errors
 from sixfold.bus import changes, open_importer
 from sixfold.files import private_files
 from sixfold.testing import simulation
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_events.types.git import CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.kms import AuditRecordAppended
@@ -31,22 +31,23 @@ from sixfold_functions.backup import restore, settings
 from sixfold_functions.backup.service import BackupService
 from sixfold_functions.deploy import client as deploy_client
 from sixfold_functions.deploy import model as deploy_model
-from sixfold_functions.deploy import owners, registration
+from sixfold_functions.deploy import owners
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.capability import capability as deploy
+from sixfold_functions.deploy.instances import registration
+from sixfold_functions.deploy.instances.signed_command import Command
 from sixfold_functions.deploy.revision import bundle
-from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.capability import capability as git
 from sixfold_functions.iam.capability import capability as iam
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline import client as pipeline_client
 from sixfold_functions.pipeline import model as pipeline_model
 from sixfold_functions.pipeline.capability import capability as pipeline
-from sixfold_functions.shared import content_store
-from sixfold_functions.shared.content_store import Owner
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 from sixfold_functions.shared.root_key.vault import Vault
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import Owner
 
 GIT = (iam, git)
 DEPLOY = (iam, deploy)

@@ -22,14 +22,15 @@ from tests.support.records import read_all
 from tests.support.system import run_system
 from tests.support.waiting import eventually
 
-from sixfold.auth import credentials, sigv4
 from sixfold.capability import Capability
 from sixfold.declaration import key_by
 from sixfold.gateway.aws import account
+from sixfold.network import credentials, sigv4
 from sixfold.process import Process
 from sixfold.testing import simulation
-from sixfold.worker.dead_letters import parse_dead_letter
-from sixfold_events import Event, cloudevents
+from sixfold.worker.failures.dead_letters import parse_dead_letter
+from sixfold_events import Event
+from sixfold_events.records import cloudevents
 from sixfold_functions.shared.aws import models
 
 PREPARED_AT_S = simulation.START_S + 600

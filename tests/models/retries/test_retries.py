@@ -16,7 +16,7 @@ from sixfold.bus.base import BusError, NewRecord, TopicPartition, TopicSpec
 from sixfold.files import private_files
 from sixfold.process import Process, run_with_restarts
 from sixfold.testing import simulation
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 EVERY = 24
 """Of the faults of a scenario, every 24th is injected."""

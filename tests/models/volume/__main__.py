@@ -20,7 +20,7 @@ from tests.models.volume import life
 from tests.models.volume.mutations import MUTATIONS
 from tests.models.volume.outcomes import Outcome, Plan
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 PROGRESS_INTERVAL_S = 2.0
 CHUNK = 4

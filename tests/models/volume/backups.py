@@ -16,7 +16,7 @@ from tests.models.volume.world import World
 from tests.support.object_store import MemoryStore
 
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadRequested, VolumeRedoBatch
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import archive, chain, restore, restore_plan
 from sixfold_functions.volume.storage.node import StorageNode
 

@@ -9,7 +9,7 @@ from tests.models.volume.world import World
 from tests.models.volume.writer import Writer
 
 from sixfold_events.types.volume import VolumeRedoBatch
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX
 
 

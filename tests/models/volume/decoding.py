@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from sixfold_events.cloudevents import Header
-from sixfold_events.event import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.classes.event import Event
+from sixfold_events.records.cloudevents import Header
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types import volume as events
 from sixfold_functions.volume.protocol import redo_codec
 from sixfold_functions.volume.storage.node import StorageNode

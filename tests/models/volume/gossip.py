@@ -9,7 +9,7 @@ from tests.models.volume.outcomes import ViolationError
 from tests.models.volume.world import World
 
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import gossip
 from sixfold_functions.volume.protocol.acceptor import Redo
 from sixfold_functions.volume.protocol.gossip import GossipPlan, GossipTiming, LogSummary, PeerRequest

@@ -9,7 +9,7 @@ from __future__ import annotations
 from tests.models.volume.world import World
 
 from sixfold_events.types.volume import VolumeRedoBatch
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import link
 from sixfold_functions.volume.protocol.link_router import LinkRouter
 from sixfold_functions.volume.protocol.tracker import QuorumTracker

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from sixfold.clock import BootTime
+from sixfold.machine.clock import BootTime
 
 SECTOR_BYTES = (16, 64, 512)
 """Also smaller ones than disks have, because the frames of tests are small too."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from tests.models.volume.world import World
 
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.storage import segment_repair
 from sixfold_functions.volume.storage.scrub import Scrub, ScrubPosition
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 
-from sixfold_functions.volume import disk
 from sixfold_functions.volume.backup import object_format
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.storage.control_files import CommittedRecordsLostError
 
 

@@ -19,9 +19,9 @@ from tests.models.volume import decoding
 from tests.models.volume.lossy import LossyDisk, StillClock
 
 from sixfold.bus.base import Record
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadReplied, VolumeReadRequested, VolumeRedoBatch
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Quorum

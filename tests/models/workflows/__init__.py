@@ -17,7 +17,7 @@ from tests.models.workflows.scenario import Scenario, draw_scenario
 from tests.models.workflows.system import System, allow_threads
 
 from sixfold.testing.faults import KINDS
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 
 TICK_S = 3.0
 """The unit of all durations in programs."""

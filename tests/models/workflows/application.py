@@ -13,7 +13,7 @@ from tests.models.workflows.programs import Call, DeclinedError, Node, Note, Sta
 
 from sixfold import Event, PermanentError, Retry, Run, StepContext, SyncStepContext, TemporaryError, step, workflow
 from sixfold.workflows import stored_values
-from sixfold_events.event import EventMeta
+from sixfold_events.classes.event import EventMeta
 
 RETENTION = datetime.timedelta(days=1)
 ATTEMPTS = {"succeeds": 1, "flaky": 3, "declined": 1, "broken": 1, "exhausted": 3, "hangs": 2, "plain": 1, "outage": 3}

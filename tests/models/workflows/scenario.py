@@ -12,7 +12,7 @@ from tests.models.workflows.plain import Arrival
 from tests.models.workflows.programs import Start
 
 from sixfold.testing import LIMITS, Faults, faults
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 
 BUSY_TICKS = 30
 """Cancellations and interruptions happen before this time. Signals go on until the run has ended."""

@@ -22,8 +22,8 @@ from tests.models.workflows.scenario import BUSY_TICKS, Interruption, Scenario, 
 
 from sixfold import RunEndedError
 from sixfold.bus import TopicSpec
-from sixfold.clock import BootTime
 from sixfold.declaration.functions import NAMED_TIMERS_TABLE, TIMERS_TABLE
+from sixfold.machine.clock import BootTime
 from sixfold.testing import Harness
 from sixfold.testing.faults import InjectedCrashError
 from sixfold.testing.simulation import VirtualClock

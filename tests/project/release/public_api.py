@@ -38,7 +38,7 @@ OTHER_NAMES = (
     "sixfold_events.types.system.ScheduleFired",
 )
 INDIRECT_NAMES = {
-    "sixfold.Event.__init_subclass__": "sixfold_events.event.EventMeta.__new__",
+    "sixfold.Event.__init_subclass__": "sixfold_events.classes.event.EventMeta.__new__",
     "sixfold.aws_lambda.lambda_function.context": "sixfold.aws_lambda.bootstrap.LambdaContext",
 }
 """What users call without importing it, and where it is defined."""

@@ -30,7 +30,7 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import bus
-from sixfold.devtools import keda, project
+from sixfold.generate import keda, project
 from sixfold.supervisor import control, member_names
 from sixfold.supervisor import pod as pod_rules
 from sixfold.supervisor.child import RestartPolicy

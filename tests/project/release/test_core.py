@@ -13,9 +13,10 @@ from packaging.requirements import Requirement
 from tests.support import pods, releases
 from tests.support.pages import ROOT, read_first_files
 
-from sixfold import capability, extras
-from sixfold.auth import credentials
+from sixfold import capability
 from sixfold.cli import main
+from sixfold.machine import extras
+from sixfold.network import credentials
 from sixfold.telemetry import logs
 
 PACKAGES_MAX = 30
@@ -97,7 +98,7 @@ def test_every_command_works_or_names_its_extra(core: Installation) -> None:
     """Loads all commands, and the Kafka back end, in one process."""
     script = """
 import sixfold.bus.kafka.bus, sixfold.testing
-from sixfold import extras
+from sixfold.machine import extras
 from sixfold.cli import main
 for name, verb in main.Root().get_entries().items():
     try:

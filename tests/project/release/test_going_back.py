@@ -24,7 +24,7 @@ from sixfold import App, Event
 from sixfold.bus import NewRecord, TopicSpec, binding
 from sixfold.capability import FormatError
 from sixfold.supervisor import formats
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.volume.storage import frames

@@ -15,8 +15,8 @@ import yaml
 from tests.conftest import missing
 from tests.support import commandline
 
-from sixfold import zones
 from sixfold.gateway.host_names import HostNames
+from sixfold.network import zones
 from sixfold_functions.volume.protocol import placement
 
 PACKAGING = Path(__file__).parents[3] / "packaging"

@@ -17,7 +17,7 @@ from tests.support import buses, naming, records, releases, waiting
 from sixfold import Event
 from sixfold.bus import Bus, open_bus
 from sixfold.publisher import Publisher
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 
 PAGES = [f"page-{number}" for number in range(18)]
 APP = "tests/project/release/mixed_app.py"

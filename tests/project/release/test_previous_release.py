@@ -17,7 +17,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from tests.support import brokers, counting_app, releases, waiting
 
 from sixfold.catalog import SCHEMAS, load_catalog
-from sixfold_events import avro, compatibility
+from sixfold_events.formats import avro, compatibility
 
 APP = "tests/support/counting_app.py"
 """Each release runs this file as its own commit has it."""

@@ -29,9 +29,9 @@ from tests.project.release.stored.system import (
 from tests.support.releases import ROOT
 from tests.support.waiting import eventually_sync
 
-from sixfold_functions.mysql import engine
 from sixfold_functions.mysql.backup import snapshots
-from sixfold_functions.shared import debian
+from sixfold_functions.mysql.engine import engine
+from sixfold_functions.shared.programs import debian
 from sixfold_functions.shared.root_key import unseal_secrets
 from sixfold_functions.volume.client import Snapshots
 

@@ -18,22 +18,23 @@ from sixfold import Context, Run, function, publisher, workflow
 from sixfold.bus import Cleanup, NewRecord, Record, TopicSpec, binding, open_bus, own_events, reader
 from sixfold.bus.own_events import UnknownFormatError
 from sixfold.catalog import load_catalog
-from sixfold.clock import SystemClock
-from sixfold.devtools.samples import build_sample
+from sixfold.machine.clock import SystemClock
+from sixfold.operations.replay.samples import build_sample
 from sixfold.outcomes import Skip, SkipReason
 from sixfold.schema_registry import resolver
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker.decoder import create_decoder
+from sixfold.worker.processing.decoder import create_decoder
 from sixfold.workflows import inbox, store
-from sixfold_events import DecodeError, Event, json_format
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events import DecodeError, Event
+from sixfold_events.formats import json_format
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.iam import GroupChanged, UserChanged
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.iam.directory import Directory, InvalidEntryError
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.isolation import permissions
-from sixfold_functions.volume.disk import OsDisk
+from sixfold_functions.volume.nodes.disk import OsDisk
 from sixfold_functions.volume.storage import frames
 from sixfold_functions.volume.storage.node import StorageNode
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 from tests.support.ci import simulations
 from tests.support.ci.plugin import REPEAT_PREFIX, SEED_VARIABLE, format_variables
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 SEED_MIN = 1_000_000
 """Above all fixed seeds."""

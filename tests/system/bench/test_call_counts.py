@@ -11,7 +11,7 @@ from bench.stateful import work
 
 from sixfold.bus.base import NewRecord
 from sixfold.testing import Harness, simulation
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 
 RECORDS = 1_500
 KEYS = 50

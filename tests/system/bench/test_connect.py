@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.conftest import missing
 
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 
 @pytest.mark.slow

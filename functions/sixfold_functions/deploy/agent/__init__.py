@@ -1,6 +1,6 @@
 """The agent: a small process on each instance that polls for signed commands and runs them.
 
 It has its own credential and the system's public key, and no access to the bus or a database. The process that waits
-(`agent`, and the modules that it uses) imports only the standard library and `sixfold.auth.sigv4`, so that it needs little
+(`agent`, and the modules that it uses) imports only the standard library and `sixfold.network.sigv4`, so that it needs little
 memory. A child process (`runner`) checks and runs each command.
 """

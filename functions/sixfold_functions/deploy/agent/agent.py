@@ -30,9 +30,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from sixfold import platform
 from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import json_checksum
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent import gateways, role_files
 from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsServer
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
@@ -199,7 +199,7 @@ def check_settings(settings: Settings) -> None:
 
 
 def _now_s() -> float:
-    return time.time()  # noqa: TID251 (sixfold.clock would import the framework)
+    return time.time()  # noqa: TID251 (sixfold.machine.clock would import the framework)
 
 
 def _now_ms() -> int:

@@ -23,7 +23,8 @@ import threading
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
-from sixfold import errors, platform
+from sixfold import errors
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent import relay
 from sixfold_functions.deploy.agent.gateway_client import (
     GatewayError,

@@ -17,7 +17,7 @@ import urllib.parse
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
-from sixfold.auth import sigv4
+from sixfold.network import sigv4
 from sixfold_functions.deploy.agent import gateways, relay
 from sixfold_functions.deploy.agent.settings import Settings
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent.settings import Settings
 
 FILE = "gateways.json"

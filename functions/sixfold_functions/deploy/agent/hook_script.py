@@ -20,14 +20,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
-from sixfold import platform
 from sixfold.concurrency.tasks import shield
 from sixfold.errors import SixfoldError
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent import login, messages
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
 from sixfold_functions.deploy.revision import assumptions
 from sixfold_functions.deploy.revision.appspec import Script
-from sixfold_functions.shared.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
+from sixfold_functions.shared.programs.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
 LOG_BYTES_MAX = 8 << 20

@@ -27,9 +27,9 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent.state_directory import (
     CLEANUP_MANIFEST,
     OutsideRootError,
@@ -39,7 +39,7 @@ from sixfold_functions.deploy.agent.state_directory import (
 )
 from sixfold_functions.deploy.revision import layout
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
-from sixfold_functions.shared.archive import MODE_MASK, write_file
+from sixfold_functions.shared.stores.archive import MODE_MASK, write_file
 
 
 class InstallError(SixfoldError):

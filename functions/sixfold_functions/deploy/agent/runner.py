@@ -20,21 +20,22 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
-from sixfold_functions.deploy import local_processes, model, signed_command
+from sixfold.machine import clock as clocks
+from sixfold_functions.deploy import model
 from sixfold_functions.deploy.agent import deployment_root, hook_script, installer, login, messages
 from sixfold_functions.deploy.agent.agent import compute_backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.role_files import Endpoint, RoleFiles
 from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, get_start_command, to_safe_name
+from sixfold_functions.deploy.instances import local_processes, signed_command
+from sixfold_functions.deploy.instances.signed_command import Command
 from sixfold_functions.deploy.revision import appspec, assumptions, bundle
-from sixfold_functions.deploy.signed_command import Command
-from sixfold_functions.shared.archive import unpack
-from sixfold_functions.shared.sandbox import search_path
+from sixfold_functions.shared.programs.sandbox import search_path
+from sixfold_functions.shared.stores.archive import unpack
 
 DOWNLOAD_S_MAX = 600
 """Time limit of DownloadBundle, including retries."""

@@ -12,13 +12,13 @@ import structlog
 
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import system_file
+from sixfold.network.tls import trust
 from sixfold.process import Process
 from sixfold.supervisor.supervisor_channel import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
-from sixfold.tls import trust
-from sixfold_functions.deploy import local_processes, registration, signed_command
 from sixfold_functions.deploy.agent.agent import Agent, Document, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_start_command
+from sixfold_functions.deploy.instances import local_processes, registration, signed_command
 
 REGION_VARIABLE = "SIXFOLD_DEPLOY_REGION"
 """Region of AWS's clients on the instances that run on the system's machine; `local` by default."""

@@ -13,9 +13,9 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files.state_file import StateFile
+from sixfold.machine import platform
 from sixfold_functions.deploy.agent import role_files
 
 REVISIONS_MAX = 5

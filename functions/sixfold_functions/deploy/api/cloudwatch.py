@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.deploy import alarms, catalog
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import Request, unsupported_error
 from sixfold_functions.deploy.api.tags import to_list
 from sixfold_functions.deploy.entries import Alarm
+from sixfold_functions.deploy.task import alarms
 from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import tags
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit, to_members
 from sixfold_functions.deploy.entries import (
@@ -27,6 +27,7 @@ from sixfold_functions.deploy.entries import (
     matches_any,
     normalize_ip_address,
 )
+from sixfold_functions.deploy.instances import registration
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 
@@ -225,7 +226,7 @@ async def remove(request: Request, *, name: str) -> str:
 
     Unlike DeregisterOnPremisesInstance, this keeps the credential of any other instance, so its agent can return.
     """
-    from sixfold_functions.deploy import fleet
+    from sixfold_functions.deploy.instances import fleet
 
     if name not in request.catalog.instances:
         listing = ", ".join(sorted(request.catalog.instances)[:50]) or "none"

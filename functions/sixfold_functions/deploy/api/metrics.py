@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import Counter
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Metric, MetricSource, Sample
 from sixfold_events.types.deploy import DeploymentChanged

@@ -26,9 +26,9 @@ from sixfold_functions.deploy.api.request import SOURCE
 from sixfold_functions.deploy.entries import Upload
 from sixfold_functions.deploy.revision import uploads
 from sixfold_functions.iam import client as iam
-from sixfold_functions.shared import content_store
 from sixfold_functions.shared.aws import s3
-from sixfold_functions.shared.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 
 ACTION = "s3:PutObject"
 OBJECT_BYTES_MAX = 1 << 30

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sixfold.gateway import Gateway, permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold_functions.deploy import catalog, fleet
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import (
     applications,
     cloudwatch,
@@ -22,6 +22,7 @@ from sixfold_functions.deploy.api import (
     tags,
 )
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
+from sixfold_functions.deploy.instances import fleet
 from sixfold_functions.shared.aws import frame, validation
 from sixfold_functions.shared.aws.operation import Operation
 

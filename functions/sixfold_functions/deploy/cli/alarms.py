@@ -12,9 +12,10 @@ from sixfold.cli import output
 from sixfold.cli.command import Result, command, table
 from sixfold.errors import UsageError
 from sixfold.process import Process
-from sixfold_functions.deploy import alarms, catalog
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.cli import shared
 from sixfold_functions.deploy.entries import Alarm
+from sixfold_functions.deploy.task import alarms
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -7,12 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import times
 from sixfold.cli import output
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
+from sixfold.machine import times
+from sixfold.network.tls import trust
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.cli import shared
 
@@ -37,7 +37,7 @@ async def list_(process: Process) -> Result:
 
     Example:  sixfold deploy instances list
     """
-    from sixfold_functions.deploy import fleet
+    from sixfold_functions.deploy.instances import fleet
     from sixfold_functions.iam.client import instance_profiles
 
     await fleet.ensure_default_instances(process)
@@ -88,9 +88,9 @@ async def register(
 
     Example:  sixfold deploy instances register i-4 --fleet staging --tag Address=10.0.0.7
     """
-    from sixfold_functions.deploy import signed_command
     from sixfold_functions.deploy.api.instances import register_agent
-    from sixfold_functions.deploy.fleet import follow_copy
+    from sixfold_functions.deploy.instances import signed_command
+    from sixfold_functions.deploy.instances.fleet import follow_copy
     from sixfold_functions.iam.client import associate_profile, require_profile
 
     fleet = follow_copy(await catalog.read(process), fleet)
@@ -120,7 +120,7 @@ async def register(
 
 async def _find_inherited_profile(process: Process, instance: str, fleet_name: str) -> str:
     """Returns the profile of a fleet that `instance` is about to join; empty if it has its own, or is a member."""
-    from sixfold_functions.deploy import fleet
+    from sixfold_functions.deploy.instances import fleet
     from sixfold_functions.iam.client import instance_profiles
 
     entry = (await catalog.read(process)).instances.get(instance)

@@ -16,11 +16,11 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, View, command, table
 from sixfold.concurrency.waits import OUTCOME_WAIT_S, Wait
 from sixfold.errors import SixfoldError, UsageError
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, derive_deployment_id
 from sixfold_functions.deploy import catalog, client, model, plan
@@ -34,7 +34,7 @@ from sixfold_functions.deploy.cli.progress import (
     format_warnings,
 )
 from sixfold_functions.deploy.cli.shared import DeploymentArgument
-from sixfold_functions.shared import content_store, private_paths
+from sixfold_functions.shared.stores import content_store, private_paths
 
 app = typer.Typer(
     no_args_is_help=True, help="Deployments to the instances of a group.", epilog="Example:  sixfold deploy list"

@@ -8,11 +8,11 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 
 from rich.table import Table
 
-from sixfold import times
 from sixfold.bus import Start
 from sixfold.cli import output
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentTargetChanged, Step
 from sixfold_functions.deploy import catalog, client, model

@@ -13,9 +13,9 @@ from sixfold.cli import output
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.cli import shared
-from sixfold_functions.deploy.traffic import haproxy
-from sixfold_functions.deploy.traffic.settings import Balancer
 
 balancer_app = typer.Typer(
     no_args_is_help=True,
@@ -188,7 +188,7 @@ async def create_fleet(
 
 async def _describe_fleet(process: Process, name: str) -> dict[str, Any]:
     """Describes a fleet without its start and stop commands, because they may contain secrets."""
-    from sixfold_functions.deploy import fleet
+    from sixfold_functions.deploy.instances import fleet
 
     settings = await fleet.read_settings(process, name)
     return {
@@ -214,8 +214,8 @@ async def scale_fleet(process: Process, name: FleetName, size: Size) -> Result:
 
     Example:  sixfold deploy fleets scale web --size 6
     """
-    from sixfold_functions.deploy import fleet
     from sixfold_functions.deploy.api.local import fleets
+    from sixfold_functions.deploy.instances import fleet
 
     name = fleet.follow_copy(await catalog.read(process), name)
     await shared.call_local(process, fleets.scale, name=name, size=size)
@@ -228,7 +228,7 @@ async def list_fleets(process: Process) -> Result:
 
     Example:  sixfold deploy fleets list
     """
-    from sixfold_functions.deploy import fleet
+    from sixfold_functions.deploy.instances import fleet
 
     await fleet.ensure_default_instances(process)
     rows = [await _describe_fleet(process, name) for name in fleet.list_names(await catalog.read(process))]

@@ -15,8 +15,9 @@ from typing import IO
 
 from sixfold.errors import UsageError
 from sixfold_functions.deploy.revision import appspec, layout
-from sixfold_functions.shared import archive, private_paths, yaml_document
-from sixfold_functions.shared.archive import ArchiveError
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.stores import archive, private_paths
+from sixfold_functions.shared.stores.archive import ArchiveError
 
 DOWNLOAD_BYTES_MAX = 1 << 30
 """Maximum size of the compressed artifact. CodePipeline accepts Git sources of up to 1 GB."""

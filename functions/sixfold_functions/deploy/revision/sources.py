@@ -28,9 +28,10 @@ from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy import catalog, owners
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle, uploads
-from sixfold_functions.shared import content_store, github, yaml_document
-from sixfold_functions.shared.archive import ArchiveError, convert
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared import github, yaml_document
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.archive import ArchiveError, convert
+from sixfold_functions.shared.stores.content_store import Owner
 
 if TYPE_CHECKING:
     from obstore import GetOptions

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from sixfold_functions.deploy import owners
 from sixfold_functions.deploy.entries import RevisionLocation, Upload
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores.content_store import Owner
 
 BUCKET_PREFIX = "sixfold-"
 """Buckets with this prefix are Sixfold's own, also if another store is configured."""

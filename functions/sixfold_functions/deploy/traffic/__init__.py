@@ -1,1 +1,1 @@
-"""Load balancers: takes instances out of HAProxy's traffic and puts them back."""
+"""The code of the function `deploy.traffic`, which takes instances out of traffic, and of the balancer's service."""

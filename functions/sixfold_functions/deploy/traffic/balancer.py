@@ -9,8 +9,8 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import DeployCatalogChanged, TrafficChangeRequested
 from sixfold_functions.deploy import catalog
-from sixfold_functions.deploy.traffic import haproxy
-from sixfold_functions.deploy.traffic.settings import Balancer
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.balancers.settings import Balancer
 
 _POLL_S = 0.1
 

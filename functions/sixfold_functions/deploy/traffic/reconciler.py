@@ -14,15 +14,15 @@ import re
 from msgspec.structs import replace
 
 from sixfold import Context
-from sixfold import clock as clocks
 from sixfold.errors import UsageError
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 from sixfold_events.types.deploy import DeploymentStepReported
 from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.balancers import haproxy, servers
+from sixfold_functions.deploy.balancers.servers import Observation, Pool
+from sixfold_functions.deploy.balancers.settings import Balancer, format_endpoint
 from sixfold_functions.deploy.entries import normalize_ip_address
-from sixfold_functions.deploy.traffic import haproxy, servers
-from sixfold_functions.deploy.traffic.servers import Observation, Pool
-from sixfold_functions.deploy.traffic.settings import Balancer, format_endpoint
 
 BUSY_INTERVAL_S = 0.1
 IDLE_INTERVAL_S = 1.0

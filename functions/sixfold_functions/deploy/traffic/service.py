@@ -14,19 +14,19 @@ import socket
 
 import structlog
 
-from sixfold import platform
 from sixfold.bus import Bus
 from sixfold.concurrency.tasks import race
 from sixfold.errors import UsageError
 from sixfold.files import private_files
+from sixfold.machine import platform
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.balancers.haproxy import HAProxyError
+from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import haproxy
-from sixfold_functions.deploy.traffic.haproxy import HAProxyError
-from sixfold_functions.deploy.traffic.settings import Balancer
-from sixfold_functions.shared import debian
+from sixfold_functions.shared.programs import debian
 
 NAME = "deploy.balancer"
 START_TIMEOUT_S = 30.0

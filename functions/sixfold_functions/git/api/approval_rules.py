@@ -22,8 +22,8 @@ from sixfold_functions.git.api.pull_requests import (
     save,
 )
 from sixfold_functions.git.api.request import ECHO_CHARS_MAX, CodeCommitRequest, Repository
-from sixfold_functions.git.review import approval_rules, pull_requests
-from sixfold_functions.git.review.entries import (
+from sixfold_functions.git.model import approval_rules
+from sixfold_functions.git.model.entries import (
     TEMPLATE_ASSOCIATIONS,
     TEMPLATES,
     ApprovalRule,
@@ -31,6 +31,7 @@ from sixfold_functions.git.review.entries import (
     RuleTemplate,
     TemplateAssociation,
 )
+from sixfold_functions.git.review import pull_requests
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 from sixfold_functions.shared.catalog import Change
 

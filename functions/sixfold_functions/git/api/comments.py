@@ -32,9 +32,9 @@ from sixfold_functions.git.api.request import (
     parse_object_id,
     parse_path,
 )
-from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase
+from sixfold_functions.git.model.entries import COMMENTS, PULL_REQUESTS, Comment, Location, Reaction, Thread
 from sixfold_functions.git.review import pull_requests
-from sixfold_functions.git.review.entries import COMMENTS, PULL_REQUESTS, Comment, Location, Reaction, Thread
+from sixfold_functions.git.storage.object_database import DIRECTORY, Commit, ObjectDatabase
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 CONTENT_CHARS_MAX = 10_240

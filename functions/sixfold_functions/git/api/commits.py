@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.git import lfs_check, object_database
 from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_object_id, parse_path, resolve_commit
-from sixfold_functions.git.object_database import (
+from sixfold_functions.git.commits import lfs_check
+from sixfold_functions.git.storage import object_database
+from sixfold_functions.git.storage.object_database import (
     DIRECTORY,
     EXECUTABLE,
     FILE,

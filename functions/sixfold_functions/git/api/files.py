@@ -20,7 +20,7 @@ from sixfold_functions.git.api.request import (
     parse_object_id,
     parse_path,
 )
-from sixfold_functions.git.object_database import (
+from sixfold_functions.git.storage.object_database import (
     DIRECTORY,
     FILE,
     SUBMODULE,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.git import catalog, merge, object_database, refs, squash
+from sixfold_functions.git import catalog, refs
 from sixfold_functions.git.api import commits
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
@@ -22,8 +22,10 @@ from sixfold_functions.git.api.request import (
     parse_path,
     resolve_commit,
 )
-from sixfold_functions.git.merge import Conflict, Merge, MergeHunk
-from sixfold_functions.git.object_database import OID, Commit, ObjectDatabase, Person, TreeEntry
+from sixfold_functions.git.commits import merge, squash
+from sixfold_functions.git.commits.merge import Conflict, Merge, MergeHunk
+from sixfold_functions.git.storage import object_database
+from sixfold_functions.git.storage.object_database import OID, Commit, ObjectDatabase, Person, TreeEntry
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 FAST_FORWARD = "FAST_FORWARD_MERGE"

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.git import merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
@@ -23,8 +22,9 @@ from sixfold_functions.git.api.request import (
     parse_object_id,
 )
 from sixfold_functions.git.catalog import Catalog
-from sixfold_functions.git.review import approval_rules, protection, pull_requests
-from sixfold_functions.git.review.entries import (
+from sixfold_functions.git.commits import merge
+from sixfold_functions.git.model import approval_rules
+from sixfold_functions.git.model.entries import (
     COUNTERS,
     PULL_REQUESTS,
     Actor,
@@ -36,6 +36,7 @@ from sixfold_functions.git.review.entries import (
     RuleOrigin,
     RuleTemplate,
 )
+from sixfold_functions.git.review import protection, pull_requests
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 from sixfold_functions.shared.catalog import Change

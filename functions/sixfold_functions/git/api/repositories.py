@@ -14,13 +14,13 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import InvocationTarget
+from sixfold.network.tls import settings as tls_settings
 from sixfold.publisher import Publisher
-from sixfold.tls import settings as tls_settings
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import to_pipeline_id
 from sixfold_functions.aws_lambda.api import INVOKE_ACTION, find_target
 from sixfold_functions.aws_lambda.reference import Reference
-from sixfold_functions.git import access, catalog, client, reflog, triggers
+from sixfold_functions.git import access, catalog, client, triggers
 from sixfold_functions.git.api.request import (
     HEADS,
     SOURCE,
@@ -29,6 +29,7 @@ from sixfold_functions.git.api.request import (
     parse_branch_ref,
 )
 from sixfold_functions.git.catalog import RepositorySettings, Trigger
+from sixfold_functions.git.storage import reflog
 from sixfold_functions.git.transport import ssh_access
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation

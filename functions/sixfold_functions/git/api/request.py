@@ -20,8 +20,8 @@ from sixfold_events.types.git import NO_COMMIT
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import access, catalog, client, refs
 from sixfold_functions.git.catalog import Catalog, RepositorySettings
-from sixfold_functions.git.object_database import OID, Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
+from sixfold_functions.git.storage.object_database import OID, Commit, ObjectDatabase
 from sixfold_functions.git.storage.repositories import follow_ref, is_ref_name
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result

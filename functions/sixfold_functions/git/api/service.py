@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold_functions.git import access, catalog, client, recovery, refs
+from sixfold_functions.git import access, catalog, client, refs
 from sixfold_functions.git.api import (
     approval_rules,
     branches,
@@ -21,8 +21,9 @@ from sixfold_functions.git.api import (
     repositories,
 )
 from sixfold_functions.git.api.request import SOURCE, CodeCommitRequest, parse_object_id
-from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
+from sixfold_functions.git.pushes import recovery
 from sixfold_functions.git.storage import command
+from sixfold_functions.git.storage.object_database import PathConflictError, UnsafeObjectError
 from sixfold_functions.shared.aws import frame, validation
 from sixfold_functions.shared.aws.operation import Operation
 

@@ -13,18 +13,20 @@ from typing import Annotated, Any
 import typer
 
 from sixfold import errors
-from sixfold.auth import credentials
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files, system_file
+from sixfold.network import credentials
+from sixfold.network.tls import trust
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_events.types.git import GitCatalogChanged
-from sixfold_functions.git import bulk_push, credential_helper, reflog
+from sixfold_functions.git import credential_helper
 from sixfold_functions.git.cli import ssh_keys, working_copy
+from sixfold_functions.git.pushes import bulk_push
 from sixfold_functions.git.review.cli import protections
+from sixfold_functions.git.storage import reflog
 from sixfold_functions.git.storage.repositories import GitRepositories
-from sixfold_functions.shared import private_paths
+from sixfold_functions.shared.stores import private_paths
 
 app = typer.Typer(
     no_args_is_help=True, help="Git repositories over HTTP and SSH.", epilog="Example:  sixfold git create web"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sixfold import errors
-from sixfold_functions.shared import private_paths
+from sixfold_functions.shared.stores import private_paths
 
 _DEFAULT_IDENTITY = ("-c", "user.name=operator", "-c", "user.email=operator@localhost")
 

@@ -29,11 +29,11 @@ from sixfold.dashboard.blocks import (
 from sixfold.dashboard.panel import View
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold_functions.git import client, object_database
+from sixfold_functions.git import client
 from sixfold_functions.git.file_browser import last_commits, rendering, repository
 from sixfold_functions.git.file_browser.job import Job
-from sixfold_functions.git.object_database import Commit
-from sixfold_functions.git.storage import lfs
+from sixfold_functions.git.storage import lfs, object_database
+from sixfold_functions.git.storage.object_database import Commit
 
 ENTRIES_MAX = 2000
 HISTORY_S_MAX = 2.0

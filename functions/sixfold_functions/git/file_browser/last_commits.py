@@ -9,7 +9,7 @@ import heapq
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase, TreeEntry
+from sixfold_functions.git.storage.object_database import DIRECTORY, Commit, ObjectDatabase, TreeEntry
 
 
 class _Version(NamedTuple):

@@ -25,8 +25,8 @@ from pygments import lexers
 from pygments.token import Comment, Generic, Keyword, Literal, Name, Operator, String
 from pygments.util import ClassNotFound
 
-from sixfold import platform
 from sixfold.dashboard.blocks import Document, Element, Link, Source, Span, link
+from sixfold.machine import platform
 from sixfold_functions.git.file_browser.job import Job
 
 MEMORY_BYTES_MAX = 512 << 20

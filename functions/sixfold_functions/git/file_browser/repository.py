@@ -10,8 +10,9 @@ from typing import Any
 
 from sixfold.dashboard.blocks import Block, Cell, Copy, DescriptionList, Link, Menu, Note, Toolbar, link
 from sixfold.dashboard.panel import View
-from sixfold_functions.git import access, bulk_push, catalog, client
-from sixfold_functions.git.object_database import OID
+from sixfold_functions.git import access, catalog, client
+from sixfold_functions.git.pushes import bulk_push
+from sixfold_functions.git.storage.object_database import OID
 from sixfold_functions.iam import client as iam
 
 REFS_MAX = 1000

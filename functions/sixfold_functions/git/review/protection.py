@@ -10,8 +10,9 @@ from __future__ import annotations
 import fnmatch
 from typing import Literal
 
-from sixfold_functions.git import access, catalog, client, reflog
-from sixfold_functions.git.review.entries import PROTECTIONS, Protection
+from sixfold_functions.git import access, catalog, client
+from sixfold_functions.git.model.entries import PROTECTIONS, Protection
+from sixfold_functions.git.storage import reflog
 from sixfold_functions.iam import client as iam
 
 RefChange = Literal["create", "update", "delete", "force", "merge"]

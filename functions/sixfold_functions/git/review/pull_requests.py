@@ -16,10 +16,11 @@ import msgspec
 from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
-from sixfold_functions.git import client, merge, reflog
+from sixfold_functions.git import client
 from sixfold_functions.git.catalog import Catalog
-from sixfold_functions.git.review import entries, protection, statuses
-from sixfold_functions.git.review.entries import (
+from sixfold_functions.git.commits import merge
+from sixfold_functions.git.model import entries, statuses
+from sixfold_functions.git.model.entries import (
     PULL_REQUEST_EVENTS,
     PULL_REQUESTS,
     Actor,
@@ -30,7 +31,8 @@ from sixfold_functions.git.review.entries import (
     PullRequestMerge,
     TemplateAssociation,
 )
-from sixfold_functions.git.storage import packing
+from sixfold_functions.git.review import protection
+from sixfold_functions.git.storage import packing, reflog
 from sixfold_functions.git.storage.repositories import require_deleted
 from sixfold_functions.iam import client as iam
 

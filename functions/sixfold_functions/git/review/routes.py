@@ -15,16 +15,16 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.git import access, catalog, client
-from sixfold_functions.git.review import protection, pull_requests, statuses
-from sixfold_functions.git.review.entries import (
+from sixfold_functions.git.model import statuses
+from sixfold_functions.git.model.entries import (
     PROTECTIONS,
     PULL_REQUESTS,
     CheckContext,
@@ -32,6 +32,7 @@ from sixfold_functions.git.review.entries import (
     PullRequest,
     RepositoryProtections,
 )
+from sixfold_functions.git.review import protection, pull_requests
 from sixfold_functions.git.review.protection import PROTECT
 from sixfold_functions.iam import client as iam
 

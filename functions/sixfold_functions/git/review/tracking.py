@@ -6,9 +6,10 @@ import msgspec
 
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged, GitPushed, PullRequestChanged
-from sixfold_functions.git import catalog, client, recovery
+from sixfold_functions.git import catalog, client
+from sixfold_functions.git.model.entries import PULL_REQUESTS, PullRequest
+from sixfold_functions.git.pushes import recovery
 from sixfold_functions.git.review import pull_requests
-from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 
 
 async def follow_push(process: Process, push: GitPushed, age_s_max: float) -> None:

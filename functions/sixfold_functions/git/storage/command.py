@@ -17,12 +17,13 @@ import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.capability import Problem
 from sixfold.concurrency.descriptors import wait_until_ready
+from sixfold.machine import platform
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId
-from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings
+from sixfold_functions.git.storage import reflog
 from sixfold_functions.git.storage.errors import GitCommandError, TooLargeError
 
 VERSION_MIN = (2, 31)

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 
 _POLL_S = 0.01
 

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable
 from pathlib import Path
 
 from sixfold_functions.git.storage.errors import LfsObjectError
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 OWNER_KIND = "repository"
 POINTER_BYTES_MAX = 1024

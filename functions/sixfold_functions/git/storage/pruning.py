@@ -16,11 +16,10 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import platform
 from sixfold.concurrency.tasks import shield
-from sixfold_functions.git import reflog
+from sixfold.machine import platform
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import packing
+from sixfold_functions.git.storage import packing, reflog
 
 _UNREACHABLE = re.compile(r"^unreachable \w+ ([0-9a-f]{40})$", re.MULTILINE)
 _LOGGED_IDS = re.compile(rb"^([0-9a-f]{40}) ([0-9a-f]{40}) ", re.MULTILINE)

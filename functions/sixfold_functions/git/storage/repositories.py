@@ -25,17 +25,16 @@ import msgspec
 from dulwich.errors import PackedRefsException
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 
-from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.clock_guard import ClockGuard
 from sixfold.files import private_files, system_file
 from sixfold.files.state_file import DamagedFileError, StateFile
-from sixfold.tls import settings as tls_settings
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
+from sixfold.network.tls import settings as tls_settings
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.git import reflog
-from sixfold_functions.git.object_database import DIRECTORY, OID, Commit, ObjectDatabase
 from sixfold_functions.git.settings import GitSettings, parse_ssh_address
-from sixfold_functions.git.storage import command, directory_lock
+from sixfold_functions.git.storage import command, directory_lock, reflog
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -48,8 +47,9 @@ from sixfold_functions.git.storage.errors import (
     TooLargeError,
 )
 from sixfold_functions.git.storage.lfs import LfsStore
+from sixfold_functions.git.storage.object_database import DIRECTORY, OID, Commit, ObjectDatabase
 from sixfold_functions.git.storage.working_copy import Checkout, MayRead
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 CHANGED_PATHS_BYTES_MAX = 1 << 20
 """Maximum size of the list of changed paths; enough for about 20,000."""

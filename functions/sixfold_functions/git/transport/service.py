@@ -24,8 +24,10 @@ from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
-from sixfold_functions.git import access, bulk_push, catalog, lfs_check, recovery
-from sixfold_functions.git.maintenance import RepositoryMaintenance
+from sixfold_functions.git import access, catalog
+from sixfold_functions.git.commits import lfs_check
+from sixfold_functions.git.maintenance.maintenance import RepositoryMaintenance
+from sixfold_functions.git.pushes import bulk_push, recovery
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
 from sixfold_functions.git.storage.command import GitProcess
@@ -33,7 +35,7 @@ from sixfold_functions.git.storage.errors import RepositoryBusyError, Repository
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name
 from sixfold_functions.git.transport import pkt_line, pre_receive
 from sixfold_functions.iam import client as iam
-from sixfold_functions.shared import home_files
+from sixfold_functions.shared.zones import home_files
 
 Program = Literal["git-upload-pack", "git-receive-pack"]
 PROGRAMS: Mapping[str, Program] = {"git-upload-pack": "git-upload-pack", "git-receive-pack": "git-receive-pack"}

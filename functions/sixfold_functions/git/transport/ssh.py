@@ -28,8 +28,8 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 from sixfold.gateway import login_limit
 from sixfold.gateway.aws.service import Call
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
-from sixfold.tls import settings as tls_settings
 from sixfold_functions.git import access, settings
 from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import ssh_access

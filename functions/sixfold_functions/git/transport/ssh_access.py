@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 from starlette.types import Scope
 
-from sixfold.auth import credentials
-from sixfold.auth.credentials import Principal
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.routes import Signer
+from sixfold.network import credentials
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 

@@ -22,7 +22,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.iam import aws_policies
 from sixfold_functions.iam.authorization import Caller
 from sixfold_functions.iam.directory import Directory, Group, InvalidEntryError, Role, User
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.shared.policy import condition_keys

@@ -12,13 +12,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sixfold import clock as clocks
-from sixfold import zones
 from sixfold.bus.base import BusError
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
 from sixfold.gateway.problems import HomeOnlyError
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -28,7 +28,7 @@ from sixfold_functions.iam.api.operation import Operation, OperationRequest, Ope
 from sixfold_functions.iam.api_call import CallRecorder, get_caller, to_recorded_error
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, create_change_lock, publish_changes, read_directory
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.policy import condition_keys
 from sixfold_functions.shared.policy.document import Verdict
 

@@ -21,7 +21,7 @@ from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.authentication import create_user_session
 from sixfold_functions.iam.directory import Directory, User
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 
 KEYS_MAX = 5
 """AWS's quota for each user."""

@@ -13,7 +13,7 @@ from sixfold_functions.iam import directory, renames
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, format_user_arn
-from sixfold_functions.iam.sts import sessions
+from sixfold_functions.iam.tokens import sessions
 from sixfold_functions.shared.policy import condition_keys
 
 USERS_MAX = 5000

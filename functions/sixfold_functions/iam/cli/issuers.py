@@ -8,15 +8,17 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import clock, errors
+from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, Verbatim, command, styled, table
 from sixfold.files import private_files
+from sixfold.machine import clock
 from sixfold.process import Process
-from sixfold_functions.iam import admin, development_issuer
+from sixfold_functions.iam import admin
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
+from sixfold_functions.iam.tokens import development_issuer
 from sixfold_functions.shared.policy import trust_policy
 
 app = typer.Typer(

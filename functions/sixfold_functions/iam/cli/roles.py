@@ -9,9 +9,10 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.cli.command import Result, command, styled, table
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 from sixfold_functions.shared.policy import document, trust_policy

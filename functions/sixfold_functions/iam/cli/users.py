@@ -11,7 +11,7 @@ import typer
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files, system_file
-from sixfold.tls import trust
+from sixfold.network.tls import trust
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 

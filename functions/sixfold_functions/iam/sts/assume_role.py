@@ -17,7 +17,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import call_condition_keys
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, format_role_arn
-from sixfold_functions.iam.sts import oidc, sessions
+from sixfold_functions.iam.tokens import oidc, sessions
 from sixfold_functions.shared.policy import condition_keys, document, trust_policy
 from sixfold_functions.shared.policy.document import Principal, Verdict
 

@@ -20,11 +20,11 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.iam import directory
-from sixfold_functions.iam.sts import oidc
+from sixfold_functions.iam.tokens import oidc
 
 if TYPE_CHECKING:
     import httpx

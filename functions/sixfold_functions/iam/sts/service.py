@@ -15,11 +15,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusError
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service, UnknownOperation
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -28,9 +28,10 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api_call import CallRecorder, RejectedCallLog, get_caller, to_recorded_error
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, read_directory
-from sixfold_functions.iam.sts import assume_role, oidc, sessions
+from sixfold_functions.iam.sts import assume_role
 from sixfold_functions.iam.sts.assume_role import AssumedRole, assume_with_web_identity, parse_web_identity_call
 from sixfold_functions.iam.sts.jwks_fetcher import open_fetcher
+from sixfold_functions.iam.tokens import oidc, sessions
 from sixfold_functions.iam.topics import TOKEN_RETENTION_MS
 from sixfold_functions.shared.root_key.vault import open_vault
 

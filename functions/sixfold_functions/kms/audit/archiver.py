@@ -17,9 +17,10 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from sixfold import platform, publisher
+from sixfold import publisher
 from sixfold.bus.base import BusRejectedError, Record
 from sixfold.files import private_files
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events.types.kms import AuditArchiveChanged, AuditCheckpointed
 from sixfold_functions.kms.audit import checkpoints, merkle, segments, trail

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sixfold import Context
-from sixfold_events import cloudevents
+from sixfold_events.records import cloudevents
 from sixfold_functions.kms.audit import entries
 
 

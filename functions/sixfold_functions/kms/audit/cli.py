@@ -14,12 +14,12 @@ import typer
 from rich import progress
 from rich.text import Text
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import archiver, entries

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.kms import key_store
-from sixfold_functions.kms.call import Caller
+from sixfold_functions.kms.access.call import Caller
 from sixfold_functions.kms.crypto import encryption_context
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 CALLERS_MAX = 1_000

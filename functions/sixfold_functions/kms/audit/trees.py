@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from sixfold import BatchContext
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_events.types.kms import (
     AuditCheckpointed,
     AuditRecordAppended,

@@ -12,15 +12,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
-from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
+from sixfold_functions.kms.keys import epochs, key_store
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key.root_key import get_status
 

@@ -15,16 +15,17 @@ from rich.text import Text
 
 from sixfold import errors
 from sixfold.cli.command import Result, command
-from sixfold.clock import SystemClock
 from sixfold.clock_guard import ClockGuard
 from sixfold.files import text_files
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
 from sixfold_functions.iam import client as identity
-from sixfold_functions.kms import authorization, condition_keys, key_store
-from sixfold_functions.kms.call import Call, Caller, OperationContext
+from sixfold_functions.kms.access import authorization, condition_keys
+from sixfold_functions.kms.access.call import Call, Caller, OperationContext
 from sixfold_functions.kms.cli.keys import parse_pairs
 from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
 from sixfold_functions.shared.policy.document import (

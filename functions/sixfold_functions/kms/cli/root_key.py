@@ -12,15 +12,16 @@ from typing import Annotated
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold_events.types.zones import SystemSealed
-from sixfold_functions.kms import epochs
+from sixfold_functions.kms.keys import epochs
 from sixfold_functions.shared.root_key import root_key, unseal_secrets, vault
 from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
@@ -121,7 +122,7 @@ async def seal(ctx: typer.Context) -> Result:
 
 async def _seal_other_zones(ctx: typer.Context) -> list[str]:
     """Tells all zones to seal their root key. Returns those that have not confirmed it. Raises SixfoldError."""
-    from sixfold_functions.shared import zone_client
+    from sixfold_functions.shared.zones import zone_client
 
     event = SystemSealed(seal_id=uuid.uuid4().hex)
     try:

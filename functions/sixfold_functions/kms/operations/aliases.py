@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import AliasChanged
-from sixfold_functions.kms import authorization, key_store
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations import keys
 
 ALIASES_MAX = 50

@@ -6,8 +6,8 @@ None can be created, so the responses are those of an account that has none.
 from __future__ import annotations
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.kms import authorization
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.shared.aws.members import check_exclusive
 

@@ -7,12 +7,13 @@ from typing import Any
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, key_material, key_store, key_types
-from sixfold_functions.kms.call import Call, Outcome, build_outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_context
 from sixfold_functions.kms.crypto.ciphertext import InvalidBlobError, parse
 from sixfold_functions.kms.errors import invalid_ciphertext_error, validation_error
-from sixfold_functions.kms.operations import custom_key_stores, keys
+from sixfold_functions.kms.keys import key_store, key_types
+from sixfold_functions.kms.operations import custom_key_stores, key_material, keys
 
 DATA_KEY_BYTES_MAX = 1024
 PLAINTEXT_BYTES_MAX = 4096

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import GrantChanged, KeyChanged
-from sixfold_functions.kms import authorization, key_store, key_types
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.errors import validation_error
+from sixfold_functions.kms.keys import key_store, key_types
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.shared.aws.members import check_exclusive
 

@@ -14,12 +14,13 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, key_store, key_types, multi_region
-from sixfold_functions.kms.call import Call, Outcome, build_outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import incorrect_material_error, invalid_ciphertext_error, validation_error
-from sixfold_functions.kms.key_store import MaterialInfo
-from sixfold_functions.kms.operations import keys
+from sixfold_functions.kms.keys import key_store, key_types
+from sixfold_functions.kms.keys.key_store import MaterialInfo
+from sixfold_functions.kms.operations import keys, multi_region
 from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 # The owner encrypts the material with an RSA key that is created for this import.

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
-from sixfold_functions.kms.call import Call, Context, Outcome
+from sixfold_functions.kms.access import authorization, condition_keys
+from sixfold_functions.kms.access.call import Call, Context, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
-from sixfold_functions.kms.multi_region import PRIMARY
+from sixfold_functions.kms.keys import key_store, key_types
+from sixfold_functions.kms.operations import multi_region
+from sixfold_functions.kms.operations.multi_region import PRIMARY
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.shared.policy import document

@@ -12,8 +12,9 @@ from typing import Annotated
 import msgspec
 
 from sixfold_events.types.kms import AuditRecordAppended, KeyUsed
-from sixfold_functions.kms import authorization, key_store
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome
+from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations.keys import to_datetime
 
 CRYPTOGRAPHIC_OPERATIONS = frozenset(

@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
-from sixfold_functions.kms.call import Call, Change, Outcome
+from sixfold_functions.kms.access import authorization, condition_keys
+from sixfold_functions.kms.access.call import Call, Change, Outcome
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.errors import validation_error
-from sixfold_functions.kms.operations import keys
+from sixfold_functions.kms.keys import key_store, key_types
+from sixfold_functions.kms.operations import keys, multi_region
 
 DAY_MS = keys.DAY_MS
 WINDOW_DAYS_MIN = 7

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.kms import authorization, condition_keys, key_store, multi_region
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import authorization, condition_keys
+from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.errors import validation_error
+from sixfold_functions.kms.keys import key_store
+from sixfold_functions.kms.operations import multi_region
 from sixfold_functions.kms.operations.keys import (
     authorize_creation,
     check_description,

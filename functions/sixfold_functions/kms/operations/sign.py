@@ -5,9 +5,11 @@ from __future__ import annotations
 import hmac
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.kms import authorization, key_material, key_store, key_types
-from sixfold_functions.kms.call import Call, Outcome, build_outcome
+from sixfold_functions.kms.access import authorization
+from sixfold_functions.kms.access.call import Call, Outcome, build_outcome
 from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.keys import key_store, key_types
+from sixfold_functions.kms.operations import key_material
 
 # Shared secrets: key agreement (ECDH) and key encapsulation (ML-KEM, FIPS 203).
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.kms import declarations
-from sixfold_functions.kms.call import Call, Outcome
+from sixfold_functions.kms.access import declarations
+from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.operations import (
     aliases,
     custom_key_stores,

@@ -14,15 +14,16 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
-from sixfold_functions.mysql import engine, topics
+from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.backup import gaps, retention, snapshots
 from sixfold_functions.mysql.backup.snapshots import LogPosition
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.errors import ApplyError, DatabaseError, DivergedError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog

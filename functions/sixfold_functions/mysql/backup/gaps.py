@@ -15,8 +15,8 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import times
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql import topics

@@ -10,15 +10,15 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 
-from sixfold import clock as clocks
-from sixfold import times
 from sixfold.bus import reader
 from sixfold.errors import SixfoldError
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold_events import Event
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseGapFound, DatabaseSnapshotRequested
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.backup import gaps, recovery, retention, snapshots
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, DivergedError
 from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication.binlog import Gtid

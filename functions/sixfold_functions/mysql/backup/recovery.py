@@ -16,7 +16,7 @@ import shutil
 from pathlib import Path
 
 from sixfold_functions.mysql.backup import snapshots
-from sixfold_functions.mysql.engine import SOCKET, Engine
+from sixfold_functions.mysql.engine.engine import SOCKET, Engine
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication import binlog, protocol

@@ -6,10 +6,10 @@ import asyncio
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import topics

@@ -19,14 +19,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import platform
 from sixfold.concurrency.tasks import race
 from sixfold.errors import SixfoldError
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.backup import gaps
-from sixfold_functions.mysql.engine import Engine
+from sixfold_functions.mysql.engine.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, EngineError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.member import BinlogFeed

@@ -13,11 +13,12 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.cli.progress import report_waits
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
@@ -28,10 +29,8 @@ from sixfold_functions.mysql import (
     client,
     connection_files,
     election,
-    engine,
     instances,
     keys,
-    proxy_protocol,
     topics,
 )
 from sixfold_functions.mysql.cli import (
@@ -48,8 +47,10 @@ from sixfold_functions.mysql.cli import (
     verify,
 )
 from sixfold_functions.mysql.cli.creation import Name
+from sixfold_functions.mysql.endpoint import proxy_protocol
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.replication import binlog
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import client as volumes
 
 app = typer.Typer(

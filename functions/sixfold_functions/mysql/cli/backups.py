@@ -12,10 +12,11 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import clock, errors, times
+from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock, times
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import (

@@ -14,24 +14,26 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import clock as clocks
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.cli import base, output, progress, system
 from sixfold.concurrency.waits import Wait
 from sixfold.files import text_files
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_events.types.zones import ZoneReported
 from sixfold_functions.iam.client import open_session
 from sixfold_functions.kms import client as kms
-from sixfold_functions.mysql import accounts, addresses, client, connection_files, engine, instances, topics
+from sixfold_functions.mysql import accounts, addresses, client, connection_files, instances, topics
 from sixfold_functions.mysql.cli import processes
 from sixfold_functions.mysql.connection_files import ConnectionInfo
+from sixfold_functions.mysql.engine import engine
 from sixfold_functions.mysql.errors import DatabaseError, EngineError
 from sixfold_functions.mysql.keys import Keys, unlock
 from sixfold_functions.mysql.replication import protocol
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import client as volumes
 
 KMS_KEY = "alias/mysql"

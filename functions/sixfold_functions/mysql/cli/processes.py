@@ -11,16 +11,16 @@ from collections.abc import Sequence
 
 from rich.text import Text
 
-from sixfold import clock as clocks
 from sixfold.cli import output
 from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.supervisor import control, plan
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import addresses, client, election
 from sixfold_functions.mysql.errors import DatabaseError
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 
 START_TIMEOUT_S = 600.0
 """Time limit for the start of a database. A server may have to apply much of the log."""

@@ -14,17 +14,18 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import clock, errors
+from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import access, client, election, instances, keys, settings, topics
 from sixfold_functions.mysql.cli import backups, creation, processes, verify
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.rows import catalog
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 
 
 @command()

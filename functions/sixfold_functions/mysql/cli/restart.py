@@ -9,7 +9,7 @@ from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import client, election
 from sixfold_functions.mysql.cli import processes
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 
 
 async def restart_servers(process: Process, database: DatabaseDefined) -> None:

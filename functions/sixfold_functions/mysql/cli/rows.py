@@ -12,12 +12,12 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import clock as clocks
 from sixfold import errors, schema_registry
 from sixfold.bus import validation
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, Verbatim, command, styled
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor import control
@@ -25,7 +25,8 @@ from sixfold_events.types.mysql import DatabaseDefined, RowSubscription, TablePr
 from sixfold_functions.mysql import keys, topics
 from sixfold_functions.mysql.cli import processes
 from sixfold_functions.mysql.cli.creation import Database
-from sixfold_functions.mysql.rows import catalog, columns, progress, tables
+from sixfold_functions.mysql.replication import columns, tables
+from sixfold_functions.mysql.rows import catalog, progress
 
 app = typer.Typer(
     no_args_is_help=True,

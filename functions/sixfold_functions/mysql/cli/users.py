@@ -16,18 +16,11 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import (
-    access,
-    accounts,
-    client,
-    connection_files,
-    keys,
-    time_zones,
-    topics,
-)
+from sixfold_functions.mysql import access, accounts, client, connection_files, keys, topics
 from sixfold_functions.mysql.accounts import Account
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.cli.creation import Database, Name
+from sixfold_functions.mysql.engine import time_zones
 from sixfold_functions.mysql.replication import protocol
 
 users_app = typer.Typer(

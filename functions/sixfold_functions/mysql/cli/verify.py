@@ -6,9 +6,9 @@ import asyncio
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseComparisonRequested, DatabaseDefined
 from sixfold_functions.mysql import client, election, topics

@@ -13,7 +13,7 @@ from sixfold_functions.mysql.comparison.ddl import Risk
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.protocol import quote_name
-from sixfold_functions.mysql.rows.tables import Name
+from sixfold_functions.mysql.replication.tables import Name
 
 SESSION = "sql_mode='', time_zone='+00:00', lock_wait_timeout=1, sql_select_limit=1000000000"
 """Session variables for all statements of this module. The first two change checksums, and the binlog has them."""

@@ -13,10 +13,9 @@ import enum
 import re
 from typing import NamedTuple
 
-from sixfold_functions.mysql.replication import binlog
-from sixfold_functions.mysql.rows import statements
-from sixfold_functions.mysql.rows.statements import Statement, skip, to_words
-from sixfold_functions.mysql.rows.tables import Name
+from sixfold_functions.mysql.replication import binlog, statements
+from sixfold_functions.mysql.replication.statements import Statement, skip, to_words
+from sixfold_functions.mysql.replication.tables import Name
 
 STATEMENTS_MAX = 10_000
 """A history with more statements replaces them by one that is unknown."""

@@ -16,15 +16,15 @@ from typing import Protocol
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 from sixfold_functions.mysql.comparison import catalog, verdict
 from sixfold_functions.mysql.comparison.catalog import Table
 from sixfold_functions.mysql.comparison.ddl import Change, Ddl, DdlHistory, Risk
 from sixfold_functions.mysql.errors import ER_NO_SUCH_TABLE, DatabaseError, SqlError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.protocol import quote
-from sixfold_functions.mysql.rows.tables import Name
+from sixfold_functions.mysql.replication.tables import Name
 
 POLL_S = 0.05
 DELAY_S_MAX = 2.0

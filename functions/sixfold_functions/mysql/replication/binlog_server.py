@@ -19,10 +19,10 @@ import structlog
 
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
-from sixfold_functions.mysql.cancelled_commits import Barrier
 from sixfold_functions.mysql.errors import ER_ACCESS_DENIED, DatabaseError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.replication.cancelled_commits import Barrier
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
 
 LOGIN_TIMEOUT_S = 10.0

@@ -20,7 +20,7 @@ import structlog
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import SALT_BYTES, Keys

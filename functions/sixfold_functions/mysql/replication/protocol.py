@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 
 PACKET_BYTES_MAX = 0xFFFFFF

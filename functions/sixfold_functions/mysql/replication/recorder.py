@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import cast
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.mysql.errors import DatabaseError, ProtocolError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, log, protocol

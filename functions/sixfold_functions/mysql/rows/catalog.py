@@ -13,12 +13,11 @@ from sixfold_events.types.mysql import Cascade, DatabaseDefined
 from sixfold_functions.mysql import access
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.replication import binlog, protocol
+from sixfold_functions.mysql.replication import binlog, columns, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.replication.columns import ColumnKind, RowError
 from sixfold_functions.mysql.replication.protocol import quote_name
-from sixfold_functions.mysql.rows import columns
-from sixfold_functions.mysql.rows.columns import ColumnKind, RowError
-from sixfold_functions.mysql.rows.tables import Name, Row, Table
+from sixfold_functions.mysql.replication.tables import Name, Row, Table
 
 _SESSION = (
     "SET NAMES utf8mb4, sql_mode='', time_zone='+00:00', max_statement_time=0, sql_select_limit=18446744073709551615, "

@@ -20,11 +20,12 @@ import msgspec
 
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord
-from sixfold_events import avro, cloudevents
+from sixfold_events.formats import avro
+from sixfold_events.records import cloudevents
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import CORRECTION_ADVICE, ColumnKind, RowError, UnreadableValue
-from sixfold_functions.mysql.rows.tables import Row, Table
+from sixfold_functions.mysql.replication.columns import CORRECTION_ADVICE, ColumnKind, RowError, UnreadableValue
+from sixfold_functions.mysql.replication.tables import Row, Table
 
 CREATE = "c"
 UPDATE = "u"

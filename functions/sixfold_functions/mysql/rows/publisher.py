@@ -12,27 +12,27 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher, schema_registry
 from sixfold import topics as system_topics
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock as clocks
 from sixfold.process import Process, run_with_restarts
 from sixfold.schema_registry import settings as registry_settings
-from sixfold_events import avro, canonical
+from sixfold_events.formats import avro, canonical
 from sixfold_events.types.mysql import Cascade, DatabaseDefined, DatabaseRowRejected, RowSubscription, TableProgress
 from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.replication import binlog
+from sixfold_functions.mysql.replication import binlog, statements, tables
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.mysql.replication.columns import RowError
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog
-from sixfold_functions.mysql.rows import catalog, envelope, progress, statements, tables, transactions
-from sixfold_functions.mysql.rows.columns import RowError
+from sixfold_functions.mysql.replication.statements import Effect
+from sixfold_functions.mysql.replication.tables import Name, Row, Table
+from sixfold_functions.mysql.rows import catalog, envelope, progress, transactions
 from sixfold_functions.mysql.rows.envelope import Envelope, RowChange
-from sixfold_functions.mysql.rows.statements import Effect
-from sixfold_functions.mysql.rows.tables import Name, Row, Table
 
 CHECKPOINT_S = 1.0
 """Interval between checkpoints. After a crash, the events since the last checkpoint are published again."""

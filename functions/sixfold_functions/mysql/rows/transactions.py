@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.replication import binlog
+from sixfold_functions.mysql.replication import binlog, statements, tables
 from sixfold_functions.mysql.replication.binlog import START, Gtid
-from sixfold_functions.mysql.rows import statements, tables
-from sixfold_functions.mysql.rows.statements import Statement, unquote
-from sixfold_functions.mysql.rows.tables import Name
+from sixfold_functions.mysql.replication.statements import Statement, unquote
+from sixfold_functions.mysql.replication.tables import Name
 
 MEMORY_BYTES_MAX = 1 << 20
 """Memory for the events of one transaction. Further events are written to a file."""

@@ -32,9 +32,9 @@ from sixfold_functions.pipeline.api import secret_files
 from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.model import IN_PROGRESS, Execution, Run
 from sixfold_functions.pipeline.names import with_current_name
-from sixfold_functions.shared import content_store
 from sixfold_functions.shared.aws import s3
-from sixfold_functions.shared.content_store import Owner
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import Owner
 
 BUCKET = "sixfold-artifacts"
 ARTIFACT_BYTES_MAX = 1 << 30

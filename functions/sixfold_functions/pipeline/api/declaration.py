@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.pipeline import model
+from sixfold_functions.pipeline.advance.work import REFERENCE
 from sixfold_functions.pipeline.api import action_types
 from sixfold_functions.pipeline.api.secret_files import MASK
 from sixfold_functions.pipeline.catalog import ActionType, Catalog, Document
-from sixfold_functions.pipeline.work import REFERENCE
 from sixfold_functions.shared.aws.members import check_exclusive
 
 STAGES_MIN = 2

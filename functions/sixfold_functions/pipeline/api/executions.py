@@ -14,9 +14,10 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled, PipelineTriggered
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
-from sixfold_functions.pipeline import client, model, triggers
+from sixfold_functions.pipeline import client, model
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.model import Action, Declaration, Stage
+from sixfold_functions.pipeline.source import triggers
 from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")

@@ -74,7 +74,7 @@ async def _call(process: Process, reference: Reference, payload: bytes) -> None:
     """Invokes a Lambda function with the operator's credential. Raises InvocationError or TemporaryError."""
     import httpx
 
-    from sixfold.gateway_client import OperatorSignature, open_client
+    from sixfold.network.gateway_client import OperatorSignature, open_client
 
     if (url := system_file.read_gateway_url(process.data_dir)) is None:
         raise errors.TemporaryError("the gateway has not been started; check `sixfold status`")

@@ -18,7 +18,8 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
-from sixfold_functions.pipeline import catalog, client, model, permission, work
+from sixfold_functions.pipeline import catalog, client, model, permission
+from sixfold_functions.pipeline.advance import work
 from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, lost_secrets, secret_files
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document

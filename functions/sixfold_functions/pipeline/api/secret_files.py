@@ -9,9 +9,9 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold_functions.shared import secret_changes
 

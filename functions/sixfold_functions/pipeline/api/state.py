@@ -11,7 +11,8 @@ from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.iam import client as iam
-from sixfold_functions.pipeline import client, model, work
+from sixfold_functions.pipeline import client, model
+from sixfold_functions.pipeline.advance import work
 from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document

@@ -25,10 +25,11 @@ from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 from sixfold.process import Process
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import catalog, client, model, triggers
+from sixfold_functions.pipeline import catalog, client, model
 from sixfold_functions.pipeline.api import secret_files, tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 from sixfold_functions.pipeline.catalog import PIPELINES, TAGS, WEBHOOKS, Webhook, WebhookDefinition, WebhookFilter
+from sixfold_functions.pipeline.source import triggers
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 WEBHOOKS_MAX = 300

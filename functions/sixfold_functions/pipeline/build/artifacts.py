@@ -20,8 +20,9 @@ from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
-from sixfold_functions.shared import archive, content_store, sandbox
 from sixfold_functions.shared.policy.wildcards import matches_path
+from sixfold_functions.shared.programs import sandbox
+from sixfold_functions.shared.stores import archive, content_store
 
 OWNER_KIND = "execution"
 BYTES_MAX = 1 << 30

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from sixfold.errors import SixfoldError
 from sixfold.files.lock import FileLock, LockHeldError
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 UIDS = range(65_520, 65_534)
 """User ids that neither systemd nor Debian assigns. They also exist in containers."""

@@ -19,14 +19,14 @@ from typing import NoReturn
 
 import msgspec
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import cancel_and_wait, race, shield
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
+from sixfold.machine import platform, process_memory
 from sixfold.process import Process
-from sixfold.supervisor import process_memory
 from sixfold_events.types.pipeline import ActionReported, Artifact
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, permission
@@ -46,7 +46,9 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
-from sixfold_functions.shared import archive, content_store, disk_usage, sandbox, yaml_document
+from sixfold_functions.shared import yaml_document
+from sixfold_functions.shared.programs import disk_usage, sandbox
+from sixfold_functions.shared.stores import archive, content_store
 
 NETWORK_ACTION = "sixfold:BuildNetwork"
 IMAGE_ACTION = "sixfold:BuildImage"

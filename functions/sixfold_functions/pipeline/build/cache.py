@@ -21,7 +21,7 @@ from sixfold_functions.git.client import GitError, GitRepositories
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.model import Work
-from sixfold_functions.shared import disk_usage, sandbox
+from sixfold_functions.shared.programs import disk_usage, sandbox
 
 BYTES_MAX = 4 << 30
 """Maximum size of one cache."""

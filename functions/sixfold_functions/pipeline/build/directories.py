@@ -17,7 +17,7 @@ from pathlib import Path
 from sixfold import errors
 from sixfold.concurrency.tasks import shield
 from sixfold.files.lock import FileLock, LockHeldError
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 LOG = "log"
 TESTS = "tests.json"

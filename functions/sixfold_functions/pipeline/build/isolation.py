@@ -15,12 +15,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.concurrency import commands
+from sixfold.machine import platform
 from sixfold_functions.pipeline.build.build_user import BuildUser
 from sixfold_functions.pipeline.build.processes import MARK
 from sixfold_functions.pipeline.model import BuildOptions
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 ENGINE_VARIABLE = "SIXFOLD_SANDBOX_ENGINE"
 """The program that runs the builds that name an image: `podman` or `docker`. By default the first that is installed."""

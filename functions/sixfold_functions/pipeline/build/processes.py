@@ -11,8 +11,8 @@ import os
 import signal
 from collections.abc import Iterable
 
-from sixfold import platform
-from sixfold.supervisor.process_memory import read_fields
+from sixfold.machine import platform
+from sixfold.machine.process_memory import read_fields
 
 MARK = "SIXFOLD_ACTION_EXECUTION"
 """Id of the action execution, set for all processes that a build starts, so that they can be found and ended."""

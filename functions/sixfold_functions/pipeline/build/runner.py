@@ -12,11 +12,12 @@ from typing import NoReturn
 
 import structlog
 
-from sixfold import Context, clock, publisher
+from sixfold import Context, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import BusError, Record, Start, TopicPartition
 from sixfold.bus.partitioner import select_partition
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories

@@ -17,9 +17,10 @@ import shlex
 import signal
 from collections.abc import Mapping
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.concurrency.tasks import shield
+from sixfold.machine import platform
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation

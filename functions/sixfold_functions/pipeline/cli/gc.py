@@ -9,7 +9,7 @@ import typer
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
-from sixfold_functions.shared import garbage_collection
+from sixfold_functions.shared.stores import garbage_collection
 
 
 @command()

@@ -24,10 +24,10 @@ from sixfold_events.types.git import GitPushed
 from sixfold_events.types.pipeline import PipelineTriggered
 from sixfold_functions.pipeline import client, model
 from sixfold_functions.pipeline.build import logs as build_logs
+from sixfold_functions.pipeline.cli import connections as connections
 from sixfold_functions.pipeline.cli import view
 from sixfold_functions.pipeline.cli.api import call_api
 from sixfold_functions.pipeline.client import History
-from sixfold_functions.pipeline.connections import cli as connections
 from sixfold_functions.pipeline.model import Execution, Phase, Run
 
 POLL_INTERVAL_S = 0.1
@@ -185,8 +185,8 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
     Example:  sixfold pipeline lint
     """
     from sixfold_functions.deploy import client as deploy
-    from sixfold_functions.pipeline import definition, triggers
     from sixfold_functions.pipeline.build import buildspec
+    from sixfold_functions.pipeline.source import definition, triggers
 
     def read_file(path: Path) -> bytes:
         try:

@@ -10,12 +10,13 @@ from rich.table import Table
 from rich.text import Text
 from rich.tree import Tree
 
-from sixfold import times
 from sixfold.cli import output
 from sixfold.files import system_file
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact, Origin
-from sixfold_functions.pipeline import locks, model
+from sixfold_functions.pipeline import model
+from sixfold_functions.pipeline.advance import locks
 from sixfold_functions.pipeline.build import logs
 from sixfold_functions.pipeline.build.reports import Tests
 from sixfold_functions.pipeline.client import History

@@ -14,11 +14,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from sixfold import addresses
-from sixfold.auth import credentials
 from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import private_files
 from sixfold.files.state_file import DamagedFileError, StateFile
+from sixfold.network import addresses, credentials
 from sixfold.process import Process
 from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import client as git

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from sixfold import Context, clock
+from sixfold import Context
+from sixfold.machine import clock
 from sixfold_events.types.git import PullRequestChanged
 from sixfold_events.types.pipeline import RemoteChanged, RemotePullRequest
 from sixfold_functions.git import client as git

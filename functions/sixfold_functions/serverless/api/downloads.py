@@ -9,16 +9,16 @@ import secrets
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
 from sixfold.gateway import Route
 from sixfold.gateway.problems import Problem
+from sixfold.network import credentials
 from sixfold.process import Process
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import content_store
-from sixfold_functions.shared.content_store import ObjectNotFoundError
+from sixfold_functions.shared.stores import content_store
+from sixfold_functions.shared.stores.content_store import ObjectNotFoundError
 
 LIFETIME_S = 600
 """As on Lambda."""

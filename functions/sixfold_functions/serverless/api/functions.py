@@ -27,8 +27,8 @@ from sixfold_functions.serverless.build.objects import store_code
 from sixfold_functions.serverless.catalog import APPLICATIONS, VERSIONS, format_key
 from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.isolation import variables
+from sixfold_functions.serverless.isolation.launches import VariablesError
 from sixfold_functions.serverless.isolation.role import resolve_role
-from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import LATEST, Application, Code, Configuration, Version
 from sixfold_functions.shared.catalog import Change
 

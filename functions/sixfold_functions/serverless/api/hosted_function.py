@@ -7,8 +7,8 @@ import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sixfold import platform
 from sixfold.aws_lambda.invoke import Outcome
+from sixfold.machine import platform
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.aws_lambda import members
 from sixfold_functions.aws_lambda.api import RUNTIME
@@ -18,8 +18,8 @@ from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import Catalog
 from sixfold_functions.serverless.invocation import connection, routing
+from sixfold_functions.serverless.isolation.launches import VariablesError
 from sixfold_functions.serverless.isolation.variables import decrypt_variables
-from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Application, Version
 from sixfold_functions.shared.aws.operation import ApiRequest
 

@@ -23,7 +23,7 @@ from sixfold_functions.serverless.api.request import LambdaRequest
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.invocation import routing
-from sixfold_functions.serverless.launches import VariablesError
+from sixfold_functions.serverless.isolation.launches import VariablesError
 from sixfold_functions.shared.aws import frame, rest
 from sixfold_functions.shared.aws.operation import Access, Operation
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold.files import text_files
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.shared import archive, private_paths
+from sixfold_functions.shared.stores import archive, private_paths
 
 if TYPE_CHECKING:
     from dulwich.ignore import IgnoreFilter

@@ -24,17 +24,18 @@ from typing import NamedTuple
 import msgspec
 from packaging.utils import canonicalize_name
 
-from sixfold import platform
 from sixfold.concurrency import commands
-from sixfold.extras import RELEASED_MARKER
+from sixfold.machine import platform
+from sixfold.machine.extras import RELEASED_MARKER
 from sixfold.process import Process
 from sixfold_functions.serverless.build import requirements, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.installer import Installer, Lock
 from sixfold_functions.serverless.build.objects import build_owner
-from sixfold_functions.serverless.launches import create_directory
+from sixfold_functions.serverless.isolation.launches import create_directory
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import archive, content_store, sandbox
+from sixfold_functions.shared.programs import sandbox
+from sixfold_functions.shared.stores import archive, content_store
 
 DIRECTORY = "serverless/installed"
 COMPILE_TIMEOUT_S = 30.0

@@ -23,7 +23,7 @@ from sixfold_functions.serverless.build import package_index, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.requirements import FILE_BYTES_MAX, Pins, Requirements, read_pins
 from sixfold_functions.serverless.build.system_packages import SIXFOLD, Constraint
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 TIMEOUT_S = 600.0
 """The time limit of resolving, and that of installing."""

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import OBJECT_STORE, OBJECTS
 from sixfold_functions.serverless.model import Code, StoredObject, Version
-from sixfold_functions.shared import archive, content_store
-from sixfold_functions.shared.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
+from sixfold_functions.shared.stores import archive, content_store
+from sixfold_functions.shared.stores.content_store import ObjectNotFoundError, ObjectTooLargeError, Owner
 
 if TYPE_CHECKING:
     from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest

@@ -10,7 +10,7 @@ import asyncio
 from sixfold.bus.base import TopicPartition
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import installation, objects
-from sixfold_functions.shared.garbage_collection import Collection, Garbage
+from sixfold_functions.shared.stores.garbage_collection import Collection, Garbage
 
 
 async def find_garbage(collection: Collection) -> Garbage:

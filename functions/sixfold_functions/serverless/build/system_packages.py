@@ -12,7 +12,7 @@ from typing import NamedTuple
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from sixfold import extras
+from sixfold.machine import extras
 from sixfold_functions.serverless.build.errors import BuildError
 
 SIXFOLD = "sixfold"

@@ -7,7 +7,7 @@ import sys
 from sixfold import errors
 from sixfold.bus.acls import AccessList
 from sixfold.process import Process
-from sixfold.worker.dead_letters import DeadLetters, ListedDeadLetter, create_placeholder
+from sixfold.worker.failures.dead_letters import DeadLetters, ListedDeadLetter, create_placeholder
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import Catalog
 from sixfold_functions.serverless.model import Declaration, LeftLetters, Version

@@ -7,12 +7,12 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Start, TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.worker.dead_letters import parse_dead_letter
+from sixfold.worker.failures.dead_letters import parse_dead_letter
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.traffic import Traffic, measure_traffic, read_backlog
 from sixfold_functions.serverless.catalog import STORE

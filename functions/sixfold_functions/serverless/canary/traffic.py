@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Start, TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.topics import REPORTS, TICKS

@@ -10,20 +10,20 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, BusError, Start, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.oldest_records import OldestRecordTimes
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.worker.pause import PauseReader
+from sixfold.worker.control.pause import PauseReader
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless.canary.reports import Reports, decode_reports
 from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
-from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, list_workloads
+from sixfold_functions.serverless.desired import WorkerSpec, Workload, list_workloads
 from sixfold_functions.serverless.model import Comparison, Declaration, FunctionStatus, Observation, WorkerStatus
 
 INTERVAL_S = 0.1

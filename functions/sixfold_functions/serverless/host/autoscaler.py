@@ -8,13 +8,13 @@ from collections.abc import Callable, Sequence
 import structlog
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold.declaration.functions import Workers
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host import waker as wakers
-from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import read_timeout_s
 from sixfold_functions.serverless.host.scaling import Room, Scaler, Shortage
 from sixfold_functions.serverless.load import Idle, Load

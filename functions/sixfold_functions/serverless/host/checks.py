@@ -1,141 +1,153 @@
-"""The check `released-functions`. It reads the catalog and the status, and changes nothing."""
+"""The checks before a release. They change nothing on the bus or in the catalog.
+
+Those that need the code run in its sandbox (`sandboxed/checks`). The code can forge their reports, so nothing
+that protects other applications is decided there. A new version is imported twice: without access to the bus, to learn
+what it declares, and after the checks `names` and `permissions` with read access to that.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Mapping
+import contextlib
+import tempfile
 
-from sixfold.capability import Problem
-from sixfold.gateway.function_problems import shorten
+import msgspec
+
+from sixfold import errors
+from sixfold.bus.acls import AccessList
+from sixfold.bus.base import BusUnavailableError
+from sixfold.concurrency import commands
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold_functions.serverless.build.objects import build_owner
-from sixfold_functions.serverless.canary.dead_letters import handle_left
-from sixfold_functions.serverless.catalog import (
-    ALIASES,
-    APPLICATIONS,
-    FUNCTIONS,
-    RELEASES,
-    STATUS,
-    STORE,
-    VERSIONS,
-    Catalog,
-)
-from sixfold_functions.serverless.host.desired import Workload, list_workloads
-from sixfold_functions.serverless.isolation import variables
-from sixfold_functions.serverless.kubernetes import objects
-from sixfold_functions.serverless.model import Controller, FunctionStatus
-from sixfold_functions.serverless.release.summary import summarize
-from sixfold_functions.shared import content_store
-
-GROUP_DELAY = "group.initial.rebalance.delay.ms"
+from sixfold.telemetry import logs
+from sixfold_functions.iam import client as iam
+from sixfold_functions.serverless.build import installation
+from sixfold_functions.serverless.isolation import permissions
+from sixfold_functions.serverless.isolation.limits import Limits
+from sixfold_functions.serverless.launch import open_launch
+from sixfold_functions.serverless.model import Version
+from sixfold_functions.serverless.requests import checking
+from sixfold_functions.serverless.requests.checking import Checked, OnResult
+from sixfold_functions.serverless.sandboxed.checks import protocol
+from sixfold_functions.serverless.sandboxed.checks.protocol import Report
+from sixfold_functions.shared.programs import sandbox
 
 
-async def check_functions(process: Process) -> AsyncIterator[Problem]:
-    """Yields the problems of all released functions that only `sixfold doctor` looks for, because that takes long."""
-    if not await _has_topics(process):
-        return
-    bus = process.require_bus()
-    catalog = await STORE.read(process)
-    versions = [
-        catalog.get_version(version.application, version.number) or version for version in catalog[VERSIONS].values()
-    ]
-    for problem in await variables.find_key_problems(process, versions):
-        yield problem
-    store = content_store.get_store(process.data_dir)
-    for alias in catalog[ALIASES].values():
-        version = catalog.get_version(alias.application, alias.number)
-        if (
-            version
-            and not version.code.image
-            and not store.has(build_owner(version.application_id), version.code.digest)
+async def check(
+    process: Process,
+    candidate: Version,
+    live: Version | None,
+    on_result: OnResult | None = None,
+    *,
+    call: iam.ApiCall | None = None,
+) -> Checked:
+    """Checks whether `candidate` can replace `live`. A version that was checked before keeps its lock and its ACLs.
+
+    `call` needs the permissions for what the code declares; None is the system itself. A failed check is a result.
+    Raises only errors after which the checks can be repeated, such as BusError and OSError.
+    """
+    results = checking.Results(on_result)
+    stage = "dependencies"
+    is_new = not candidate.declarations
+    try:
+        detail = "as locked"
+        if not candidate.code.manifest_digest and is_new:
+            candidate, detail = await installation.lock_dependencies(process, candidate, live)
+        await installation.install(process, candidate)
+        await results.add(stage, detail=detail)
+        stage = "code"
+        code = Report()
+        version = candidate
+        if is_new:
+            candidate, code = await _import(process, candidate, live)
+            await results.add(stage, code.problems, code.detail)
+            if code.problems:
+                return results.finish(candidate)
+            stage = "permissions"
+            version = await _declare(process, candidate, code)
+        await results.add("names", await checking.check_names(process, version, code))
+        await results.add("permissions", await _check_permissions(call, version))
+        if results.has_problems():  # the code must not read what it has declared
+            return results.finish(candidate)
+        stage = "code"
+        reports = await _run_in_sandbox(process, version, live)
+    except BusUnavailableError, errors.TemporaryError:
+        raise
+    except errors.SixfoldError as error:
+        errors.raise_if_transient(error)
+        await results.add(stage, [str(error)])
+        return results.finish(candidate)
+
+    for name, report in zip(protocol.NAMES, reports, strict=False):
+        if name != "code" or report.problems or not is_new:
+            await results.add(name, report.problems, report.detail)
+    if results.has_problems():
+        return results.finish(candidate)
+    return results.finish(await checking.add_manifest(process, version, reports[0]))
+
+
+async def _import(process: Process, candidate: Version, live: Version | None) -> tuple[Version, Report]:
+    """Runs only the check `code`, without any ACL. Returns the candidate with its final lock, and the report."""
+    [code] = await _run_in_sandbox(process, candidate, live, is_import_only=True)
+    if code.needs_services:  # for encrypted fields, which only the import shows
+        candidate, _ = await installation.lock_dependencies(process, candidate, live, ["services"])
+        [code] = await _run_in_sandbox(process, candidate, live, is_import_only=True)
+    return candidate, code
+
+
+async def _declare(process: Process, candidate: Version, code: Report) -> Version:
+    declarations = checking.list_declarations(code)
+    acls = await permissions.resolve_acls(process, code.acls, declarations)
+    return msgspec.structs.replace(candidate, declarations=declarations, acls=acls)
+
+
+async def _check_permissions(call: iam.ApiCall | None, version: Version) -> list[str]:
+    try:
+        if call is not None:
+            await permissions.authorize(call, version)
+    except AwsError as error:
+        if error.code != "AccessDeniedException":
+            raise errors.TemporaryError(error.message) from error
+        return [f"{error.message}. The code declares it; allow that in a policy, or use another name"]
+    return []
+
+
+async def _run_in_sandbox(
+    process: Process, version: Version, live: Version | None, *, is_import_only: bool = False
+) -> list[Report]:
+    """Returns the reports in the order of `protocol.NAMES`. If there are fewer, the last one has a problem."""
+    installed = await installation.install(process, version)
+    request = await checking.build_request(
+        process, version.application, version.code.entry_point, live, is_import_only=is_import_only
+    )
+    access = AccessList(is_read_only=True) if is_import_only else permissions.build_check_access(version, live)
+    async with open_launch(process, version, installed, is_temporary=True, access=access) as launch:
+        limit = Limits(process.clock, version.configuration.memory_mb, launch.limited_directories)
+        with (
+            tempfile.TemporaryFile() as request_file,
+            tempfile.TemporaryFile() as report_file,
+            contextlib.closing(limit),
         ):
-            description = f"the code of version {alias.number} of {alias.application} is not in {store.directory}"
-            yield Problem(description, f"release it again, or run `sixfold releases rollback {alias.application}`")
-    async for problem in _find_incomplete_rollbacks(process, catalog):
-        yield problem
-    workloads = list_workloads(catalog)
-    sleepers = [name for name, workload in workloads.items() if not workload.specs[0].declaration.workers_min]
-    if sleepers and (delay_ms := int(await bus.read_broker_setting(GROUP_DELAY) or 0)):
-        yield Problem(
-            f"each wake of a sleeping function such as {min(sleepers)} waits {delay_ms:,} ms for the brokers",
-            f"set {GROUP_DELAY}=0 on the brokers, or keep one worker with workers=(1, …)",
-            is_warning=True,
-        )
-
-
-async def _has_topics(process: Process) -> bool:
-    names = [STORE.topic.name, STATUS.topic.name]
-    return len(await process.require_bus().count_partitions(names)) == len(names)
-
-
-async def check_applications(process: Process) -> AsyncIterator[Problem]:
-    """Finds released functions that do not run, and applications whose last release has failed."""
-    if not await _has_topics(process):
-        return
-    statuses = (await STATUS.read(process))[FUNCTIONS]
-    catalog = await STORE.read(process)
-    for problem in find_problems(list_workloads(catalog), statuses, catalog.controller):
-        yield problem
-    by_time = sorted(catalog[RELEASES].values(), key=lambda release: release.started_at_ms)
-    for name, release in {release.application: release for release in by_time}.items():
-        if release.has_failed and name in catalog[APPLICATIONS]:
-            yield Problem(
-                shorten(summarize(release)),
-                f"see `sixfold releases show {name}`; correct the cause, and release it again",
-                is_warning=True,
-                status="failed",
-                subject=name,
-                consequence="the new code is not live",
-                since_ms=release.finished_at_ms,
-                panel="releases",
-                query={"name": name},
+            request_file.write(msgspec.json.encode(request))
+            request_file.seek(0)
+            outcome = await commands.run(
+                (*launch.command, "-m", "sixfold_functions.serverless.sandboxed.checks", str(report_file.fileno())),
+                directory=launch.directory,
+                environment=launch.environment,
+                timeout_s=checking.compute_timeout_s(request),
+                stdin=request_file,
+                pass_fds=[report_file.fileno()],
+                on_start=limit.watch,
             )
-
-
-async def _find_incomplete_rollbacks(process: Process, catalog: Catalog) -> AsyncIterator[Problem]:
-    last_releases = {
-        (release.application, release.number): release
-        for release in sorted(catalog[RELEASES].values(), key=lambda release: release.started_at_ms)
-    }
-    for (name, number), release in last_releases.items():
-        if number and release.has_failed and not release.is_rollback and catalog.get_version(name, number):
-            _, left = await handle_left(process, catalog, name, number, should_redrive=False)
-            for function, count in left.counts.items() if left else ():
-                fix = f"see `sixfold dlq list {function}`; redrive them with --out-of-order, or delete them"
-                yield Problem(
-                    f"the rollback of {name} is incomplete: version {number} has left {count:,} dead letters", fix
-                )
-
-
-def find_problems(
-    workloads: Mapping[str, Workload], statuses: Mapping[str, FunctionStatus], controller: Controller | None
-) -> Iterator[Problem]:
-    """Finds the functions that the host cannot run, and those that no host has taken up."""
-    unattended = []
-    for name, workload in sorted(workloads.items()):
-        status = statuses.get(name)
-        if status is None or status.wanted_revision != workload.revision:
-            unattended.append(name)
-        elif status.problem:
-            logs = f"sixfold logs {name}"
-            if controller:
-                selector = objects.format_function_selector(name)
-                logs = f"kubectl logs --namespace {controller.namespace} --selector {selector} --prefix"
-            fix = f"see `{logs}`; release a fix, or run `sixfold releases rollback {workload.application}`"
-            yield Problem(
-                f"{name}: {status.problem}",
-                fix,
-                status="failing",
-                subject=workload.application,
-                consequence="its events wait, or its old workers continue",
-                panel="releases",
-                query={"name": workload.application},
-            )
-    if unattended:
-        fix = "start it with `sixfold up` or `sixfold start serverless.host`, or see `sixfold logs serverless.host`"
-        if controller:
-            fix = f"see `kubectl logs --namespace {controller.namespace} deployment/sixfold-controller`"
-        yield Problem(
-            f"the host has not taken up {len(unattended)} released functions, such as {unattended[0]}",
-            fix,
-            is_warning=True,
-        )
+            report_file.seek(0)
+            data = report_file.read(checking.REPORT_BYTES_MAX)
+    code_prefix = f"{installed.code_dir}/"  # the user knows only the rest of a path
+    data = data.replace(msgspec.json.encode(code_prefix)[1:-1], b"")
+    code = outcome.exit_code
+    ending = "its time limit" if code is None else sandbox.describe_exit(code, sandboxed=launch.is_sandboxed)
+    output = logs.hide_secrets(outcome.output.replace(code_prefix, ""), launch.environment)[-1000:]
+    problem = f"the process has {limit.reason or f'ended with {ending}'}"
+    reports = checking.parse_reports(data, request, problem + (output and f": {output}"))
+    return [
+        msgspec.structs.replace(report, problems=tuple(map(launch.hide_variables, report.problems)))
+        for report in reports
+    ]

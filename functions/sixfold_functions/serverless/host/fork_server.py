@@ -16,14 +16,15 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.concurrency.tasks import shield
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold.supervisor import child, fork_channel, spawn, startup
 from sixfold_functions.serverless.host.output import Output
+from sixfold_functions.serverless.isolation.launches import Launch
 from sixfold_functions.serverless.isolation.limits import Limits
-from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.serverless.sandboxed.protocol import FORKED, Setup
 

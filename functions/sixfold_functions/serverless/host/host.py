@@ -16,7 +16,7 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.runner import Reporter
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
-from sixfold_functions.serverless.host.desired import Workload, list_workloads
+from sixfold_functions.serverless.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.platform import Platform
 from sixfold_functions.serverless.host.scaling import Shortage
 from sixfold_functions.serverless.host.waker import Waker

@@ -14,21 +14,22 @@ from sixfold.operations.tables import kept_exports
 from sixfold.process import Process
 from sixfold.supervisor import control, member_names
 from sixfold.telemetry import logs
+from sixfold_functions.serverless import launch
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
-from sixfold_functions.serverless.host.desired import Workload
+from sixfold_functions.serverless.desired import Workload
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.platform import OnLoad, Platform
 from sixfold_functions.serverless.host.processes import WorkerProcesses
 from sixfold_functions.serverless.host.worker import PREFIX
-from sixfold_functions.serverless.isolation import launch, role
-from sixfold_functions.serverless.launches import Launch
+from sixfold_functions.serverless.isolation import role
+from sixfold_functions.serverless.isolation.launches import Launch
 from sixfold_functions.serverless.model import TableExport, Version
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 if TYPE_CHECKING:
-    from sixfold_functions.serverless.release.checking import Checked, OnResult
-    from sixfold_functions.serverless.release.plan import Plan
+    from sixfold_functions.serverless.requests.checking import Checked, OnResult
+    from sixfold_functions.serverless.requests.plan import Plan
 
 
 def open_platform(process: Process) -> Platform:
@@ -57,14 +58,14 @@ class LocalPlatform:
         self._functions: dict[str, WorkerProcesses] = {}
 
     async def check(self, plan: Plan, live: Version | None, on_result: OnResult) -> Checked:
-        from sixfold_functions.serverless.build import checks  # needs the extra `services`
+        from sixfold_functions.serverless.host import checks  # needs the extra `services`
         from sixfold_functions.serverless.isolation import permissions
 
         call = permissions.open_call(self._process, plan.caller, plan.release.id) if plan.caller else None
         return await checks.check(self._process, plan.candidate, live, on_result=on_result, call=call)
 
     async def export_tables(self, live: Version, number: int, started_at_ms: int) -> tuple[TableExport, ...]:
-        from sixfold_functions.serverless.release import exports  # the host does not need it
+        from sixfold_functions.serverless.requests import exports  # the host does not need it
 
         return await exports.export_tables(self._process, live, number, started_at_ms)
 

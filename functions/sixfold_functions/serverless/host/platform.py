@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
+from sixfold_functions.serverless.desired import WorkerSpec, Workload
 from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import TableExport, Version, WorkerStatus
 
 if TYPE_CHECKING:
-    from sixfold_functions.serverless.release.checking import Checked, OnResult
-    from sixfold_functions.serverless.release.plan import Plan
+    from sixfold_functions.serverless.requests.checking import Checked, OnResult
+    from sixfold_functions.serverless.requests.plan import Plan
 
 OnLoad = Callable[[WorkerSpec], None]
 

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Mapping
 
 from sixfold.process import Process
-from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo

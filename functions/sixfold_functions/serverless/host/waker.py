@@ -22,13 +22,13 @@ from collections.abc import Callable, Mapping
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition, UnknownTopicError
 from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import PAUSE_SUFFIX, is_internal_topic
+from sixfold.machine import clock as clocks
 from sixfold.topics import TICKS
-from sixfold.worker import foreign_topics, topic_monitor
+from sixfold.worker.control import foreign_topics, topic_monitor
 from sixfold_functions.serverless.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
 

@@ -17,13 +17,13 @@ from sixfold.supervisor import spawn, startup
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
-from sixfold.worker import settings
-from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold.worker.control import settings
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
-from sixfold_functions.serverless.launches import Launch, VariablesError
+from sixfold_functions.serverless.isolation.launches import Launch, VariablesError
 from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.model import WorkerStatus
 from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments, WorkerMessage

@@ -13,8 +13,8 @@ from sixfold.bus.base import BusError, Placement
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
+from sixfold_functions.serverless.desired import WorkerSpec, Workload, build_predecessor
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
-from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, build_predecessor
 from sixfold_functions.serverless.host.platform import Platform, WorkerInfo, Workers
 from sixfold_functions.serverless.host.scaling import Room, Shortage
 from sixfold_functions.serverless.host.waker import Waker

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from sixfold import Context, PermanentError
 from sixfold.bus.base import ROW_BYTES_MAX
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.worker.retry import AbandonedError
+from sixfold.worker.failures.retry import AbandonedError
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.aws_lambda.asynchronous import InvocationError, check_outcome
 from sixfold_functions.serverless.invocation import connection

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import platform
 from sixfold.aws_lambda.invoke import Outcome
 from sixfold.errors import SixfoldError
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested

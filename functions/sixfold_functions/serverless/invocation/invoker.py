@@ -38,8 +38,8 @@ from sixfold_functions.serverless.catalog import STORE, VERSIONS
 from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED, UNAVAILABLE
 from sixfold_functions.serverless.isolation import limits
-from sixfold_functions.serverless.isolation.launch import open_launch
-from sixfold_functions.serverless.launches import Launch, VariablesError
+from sixfold_functions.serverless.isolation.launches import Launch, VariablesError
+from sixfold_functions.serverless.launch import open_launch
 from sixfold_functions.serverless.model import Application, Version
 from sixfold_functions.serverless.sandboxed import invocation as declared
 

@@ -12,14 +12,14 @@ import dataclasses
 import uuid
 from collections.abc import Sequence
 
-from sixfold import clock as clocks
 from sixfold.aws_lambda import handler, invoke
 from sixfold.aws_lambda.execution_environment import HandlerReference
 from sixfold.bus.base import Record
 from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.invocation.context import BatchContext
-from sixfold.worker.retry import AbandonedError
+from sixfold.machine import clock as clocks
+from sixfold.worker.failures.retry import AbandonedError
 from sixfold.worker.runner import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested
 from sixfold_functions.aws_lambda.asynchronous import check_outcome

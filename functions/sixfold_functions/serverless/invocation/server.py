@@ -11,13 +11,13 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from sixfold import platform
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.machine import platform
 from sixfold.process import Process
+from sixfold.worker.control.settings import DEFAULT
 from sixfold.worker.runner import Reporter, RunningFunctions
-from sixfold.worker.settings import DEFAULT
 from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner
 from sixfold_functions.serverless.invocation import connection, mappings
 from sixfold_functions.serverless.invocation.invoker import Invoker

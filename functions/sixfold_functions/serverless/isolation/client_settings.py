@@ -15,12 +15,12 @@ from pathlib import Path
 import structlog
 
 from sixfold import bus, errors
-from sixfold.auth import credentials
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files, system_file
+from sixfold.network import credentials
+from sixfold.network.tls import trust
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
-from sixfold.tls import trust
 
 REFRESH_S = 10.0
 KAFKA_CREDENTIALS = frozenset(

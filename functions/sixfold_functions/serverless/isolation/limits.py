@@ -18,11 +18,10 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import platform
 from sixfold.aws_lambda.execution_environment import ExceededLimit
-from sixfold.clock import Clock
-from sixfold.supervisor import process_memory, process_tree
-from sixfold_functions.shared import disk_usage
+from sixfold.machine import platform, process_memory, process_tree
+from sixfold.machine.clock import Clock
+from sixfold_functions.shared.programs import disk_usage
 
 THREADS_MAX = 1024
 """The limit for the threads of a process and its descendants. Each process has at least one."""

@@ -14,7 +14,6 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import encryption, errors, topics
-from sixfold.auth.credentials import Principal
 from sixfold.bus import has_changelogs
 from sixfold.bus.acls import AccessList, Acl, get_namespace
 from sixfold.catalog import load_catalog
@@ -22,6 +21,7 @@ from sixfold.declaration import topic_patterns
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.service import Call
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.isolation.client_settings import has_own_kafka_user

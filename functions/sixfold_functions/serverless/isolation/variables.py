@@ -27,7 +27,7 @@ from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.kms import client as kms
 from sixfold_functions.serverless.isolation import client_settings, role
-from sixfold_functions.serverless.launches import VariablesError
+from sixfold_functions.serverless.isolation.launches import VariablesError
 from sixfold_functions.serverless.model import Configuration, Version
 
 BYTES_MAX = 4096

@@ -16,8 +16,8 @@ from lightkube.resources import apps_v1, core_v1
 from lightkube.types import CascadeType, PatchType
 
 from sixfold import errors
-from sixfold.clock import Clock
 from sixfold.concurrency.backoff import Backoff
+from sixfold.machine.clock import Clock
 from sixfold_functions.serverless.kubernetes import deployments, objects, pods
 from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
 from sixfold_functions.serverless.kubernetes.pods import PodState

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.kubernetes.objects import format_deployment_name
 from sixfold_functions.serverless.model import AssignedWorker, Assignment, Configuration, Version
 

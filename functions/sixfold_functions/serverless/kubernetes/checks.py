@@ -15,16 +15,18 @@ from msgspec.structs import replace
 from sixfold import errors
 from sixfold.concurrency.tasks import shield
 from sixfold.process import Process
+from sixfold_functions.serverless.build import images
 from sixfold_functions.serverless.catalog import RELEASES, STORE
-from sixfold_functions.serverless.kubernetes import images, objects
+from sixfold_functions.serverless.kubernetes import objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
 from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import NEW_NODE_S
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.serverless.release import checking, readiness
-from sixfold_functions.serverless.release.checking import Checked, OnResult
-from sixfold_functions.serverless.release.plan import find_open_release
+from sixfold_functions.serverless.release import readiness
+from sixfold_functions.serverless.requests import checking
+from sixfold_functions.serverless.requests.checking import Checked, OnResult
+from sixfold_functions.serverless.requests.plan import find_open_release
 from sixfold_functions.serverless.sandboxed.checks import protocol
 
 START_TIMEOUT_S = 600.0

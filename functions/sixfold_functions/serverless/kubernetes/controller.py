@@ -22,14 +22,15 @@ from sixfold.bus.base import GroupConflictError, Placement
 from sixfold.catalog import SYSTEM, Catalog
 from sixfold.cli import base
 from sixfold.concurrency.tasks import race
-from sixfold.devtools.release_controller import PORT
 from sixfold.files import system_file
 from sixfold.gateway.function_server import FunctionServer
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Gateway
+from sixfold.generate.release_controller import PORT
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint
-from sixfold.worker import runner, settings
+from sixfold.worker import runner
+from sixfold.worker.control import settings
 from sixfold.workflows.functions import list_functions
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.host.host import Host

@@ -17,7 +17,6 @@ from importlib import metadata
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import (
     BusError,
@@ -29,14 +28,15 @@ from sixfold.bus.base import (
     Record,
     TopicPartition,
 )
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events import Event, Tombstone
 from sixfold_functions.serverless.catalog import CONTROLLERS, LEADER, OBJECT_STORE, STATUS, STORE, VERSIONS, Catalog
 from sixfold_functions.serverless.host.host import retry
 from sixfold_functions.serverless.model import Controller
-from sixfold_functions.serverless.release import requests
-from sixfold_functions.serverless.release.plan import ConflictError
-from sixfold_functions.serverless.release.requests import PARTITION, Call, Reply
+from sixfold_functions.serverless.requests import requests
+from sixfold_functions.serverless.requests.plan import ConflictError
+from sixfold_functions.serverless.requests.requests import PARTITION, Call, Reply
 from sixfold_functions.shared.catalog import create_publisher
 
 GROUP = "serverless.controller"

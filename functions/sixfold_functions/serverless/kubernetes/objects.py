@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from sixfold import kubernetes
+from sixfold.machine import kubernetes
 from sixfold.supervisor import container_memory
-from sixfold.worker import settings
+from sixfold.worker.control import settings
 from sixfold_functions.serverless.model import Assignment, Version
 
 MANAGED_BY = {"app.kubernetes.io/managed-by": "sixfold-controller"}

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection
 import structlog
 from msgspec.structs import replace
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusRejectedError
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import REPORTS
@@ -19,7 +19,7 @@ from sixfold_events import Event, Tombstone
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import ASSIGNMENTS, OBJECT_STORE, OBJECTS, STATUS, STORE, VERSIONS, Catalog
-from sixfold_functions.serverless.host.desired import Workload
+from sixfold_functions.serverless.desired import Workload
 from sixfold_functions.serverless.host.host import retry
 from sixfold_functions.serverless.host.platform import OnLoad
 from sixfold_functions.serverless.host.worker import PREFIX
@@ -30,10 +30,10 @@ from sixfold_functions.serverless.kubernetes.pods import is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, SILENT_TICKS, PodReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import PodWorkers
 from sixfold_functions.serverless.model import Assignment, CheckResult, TableExport, Version
-from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release import readiness
-from sixfold_functions.serverless.release.checking import Checked, OnResult
-from sixfold_functions.serverless.release.plan import Plan
+from sixfold_functions.serverless.requests import plan as plans
+from sixfold_functions.serverless.requests.checking import Checked, OnResult
+from sixfold_functions.serverless.requests.plan import Plan
 
 SWEEP_S = 30.0
 """How often the groups and the metrics reports are searched for those of pods that were not seen to end."""

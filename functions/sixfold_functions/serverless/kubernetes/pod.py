@@ -33,7 +33,7 @@ from sixfold.state import journal
 from sixfold.supervisor import container_memory, entrypoint
 from sixfold.supervisor.child import Child
 from sixfold.telemetry import logs
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless.catalog import ASSIGNMENTS, EVENTS, STATUS, STORE
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
@@ -42,10 +42,10 @@ from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.host.platform import WorkerInfo
 from sixfold_functions.serverless.host.processes import WorkerProcesses
 from sixfold_functions.serverless.host.worker import PREFIX
+from sixfold_functions.serverless.isolation.launches import Launch
 from sixfold_functions.serverless.isolation.limits import LimitedDirectory
 from sixfold_functions.serverless.kubernetes import assignments, objects, reports
 from sixfold_functions.serverless.kubernetes.reports import CheckReport, PodReport, WorkerReport
-from sixfold_functions.serverless.launches import Launch
 from sixfold_functions.serverless.model import Assignment, Version
 
 STEADY_S = 30.0
@@ -195,7 +195,7 @@ async def _open_launch(process: Process, _version: Version) -> AsyncIterator[Lau
 
 
 async def _run_checks(process: Process, pod: str, application: str, live_number: str, entry_point: str) -> None:
-    from sixfold_functions.serverless.release import checking
+    from sixfold_functions.serverless.requests import checking
 
     entry_point = entry_point or os.environ.get("SIXFOLD_APP") or "app.py"
     live = (await STORE.read(process)).get_version(application, int(live_number))

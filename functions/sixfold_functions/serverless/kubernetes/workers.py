@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from sixfold.process import Process
 from sixfold_functions.serverless.catalog import ASSIGNMENTS, FUNCTIONS, STATUS, STORE
-from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo
 from sixfold_functions.serverless.kubernetes import assignments
 from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota

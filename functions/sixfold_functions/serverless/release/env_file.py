@@ -6,9 +6,9 @@ import io
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from sixfold import extras
 from sixfold.errors import UsageError
 from sixfold.files import text_files
+from sixfold.machine import extras
 
 
 def parse_options(options: Iterable[str], environ: Mapping[str, str], flag: str = "--env") -> dict[str, str]:

@@ -14,10 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import Retry, StepContext, errors, step
-from sixfold import clock as clocks
 from sixfold.bus.base import BusRejectedError
 from sixfold.concurrency.tasks import race, shield
-from sixfold.worker.settings import HANDOVER_MAX_S
+from sixfold.machine import clock as clocks
+from sixfold.worker.control.settings import HANDOVER_MAX_S
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.trial import DefaultTrial, Trial
 from sixfold_functions.serverless.catalog import (
@@ -30,7 +30,7 @@ from sixfold_functions.serverless.catalog import (
     Catalog,
     format_key,
 )
-from sixfold_functions.serverless.host.desired import list_workloads
+from sixfold_functions.serverless.desired import list_workloads
 from sixfold_functions.serverless.model import (
     LIVE,
     SUCCESSES_MIN,
@@ -44,9 +44,10 @@ from sixfold_functions.serverless.model import (
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
-from sixfold_functions.serverless.release import latest, readiness
-from sixfold_functions.serverless.release import plan as plans
-from sixfold_functions.serverless.release.plan import Plan
+from sixfold_functions.serverless.release import readiness
+from sixfold_functions.serverless.requests import latest
+from sixfold_functions.serverless.requests import plan as plans
+from sixfold_functions.serverless.requests.plan import Plan
 
 STABLE_S = 1.0
 """How long new workers must run without a crash before a release has succeeded."""

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
-from sixfold import times
 from sixfold.cli import output
 from sixfold.cli.command import Markup, View, styled, table
+from sixfold.machine import times
 from sixfold_functions.serverless.client import Description, summarize
 from sixfold_functions.serverless.model import (
     LATEST,

@@ -10,8 +10,8 @@ from sixfold import Run, StepError, workflow
 from sixfold_events.types.serverless import ReleaseRequested
 from sixfold_functions.serverless.model import ReleaseState
 from sixfold_functions.serverless.release import steps
-from sixfold_functions.serverless.release.plan import WORKFLOW, Plan
 from sixfold_functions.serverless.release.steps import Ending, ReleaseError, UntestedError
+from sixfold_functions.serverless.requests.plan import WORKFLOW, Plan
 
 
 @workflow(name=WORKFLOW, steps=steps.STEPS, raises=[UntestedError, ReleaseError], start="earliest")

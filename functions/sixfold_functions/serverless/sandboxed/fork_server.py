@@ -21,7 +21,8 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
-from sixfold import bus, capability, errors, platform
+from sixfold import bus, capability, errors
+from sixfold.machine import platform
 from sixfold.supervisor import fork_channel, forkserver, spawn, startup
 from sixfold_functions.serverless.sandboxed import worker
 from sixfold_functions.serverless.sandboxed.protocol import FORKED, Setup

@@ -5,11 +5,11 @@ from __future__ import annotations
 import statistics
 from collections.abc import Awaitable, Callable
 
-from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.worker.pause import PauseReader
+from sixfold.worker.control.pause import PauseReader
 from sixfold.worker.runner import FunctionRunner, RunningFunctions
 from sixfold_functions.serverless.load import Idle, Load
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold.bus.base import Placement
-from sixfold.worker.start_offsets import StartOffsets
+from sixfold.worker.control.start_offsets import StartOffsets
 from sixfold_functions.serverless.load import Load
 
 FORKED = b"+"

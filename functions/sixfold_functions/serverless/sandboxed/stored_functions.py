@@ -14,7 +14,8 @@ from sixfold.declaration import key_by, schedule
 from sixfold.declaration.functions import ALL, AnyFunction, Delivery, Function, Ordering, Retry
 from sixfold.declaration.window_specs import Tumbling
 from sixfold.workflows.functions import WorkflowFunction
-from sixfold_events import Event, plain
+from sixfold_events import Event
+from sixfold_events.records import plain
 
 
 class StoredFunction(msgspec.Struct, frozen=True, kw_only=True):

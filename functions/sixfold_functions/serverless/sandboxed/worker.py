@@ -28,7 +28,7 @@ from sixfold.supervisor import entrypoint, forkserver, startup
 from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
 from sixfold.worker import runner
-from sixfold.worker.settings import DEFAULT
+from sixfold.worker.control.settings import DEFAULT
 from sixfold_functions.serverless.sandboxed import load_monitor
 from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments
 

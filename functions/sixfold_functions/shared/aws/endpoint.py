@@ -19,13 +19,13 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from sixfold import errors
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.protocols import FORM
 from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallback, Service, UnknownOperation
+from sixfold.gateway.aws_protocols import FORM
 from sixfold.gateway.problems import HomeOnlyError, Problem
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import BODY_TIMEOUT_S, is_tls
+from sixfold.network.credentials import Principal
 from sixfold_functions.shared.aws import cbor, models, parser, s3, serializer, validation
 
 if TYPE_CHECKING:

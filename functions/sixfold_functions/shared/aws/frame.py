@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from sixfold import errors
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Handler, Service
 from sixfold.gateway.permissions import Declaration
+from sixfold.network.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
-from sixfold_functions.shared import home_files
 from sixfold_functions.shared.aws import models, parser, validation
 from sixfold_functions.shared.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
 from sixfold_functions.shared.catalog import Entries, Store
+from sixfold_functions.shared.zones import home_files
 
 if TYPE_CHECKING:
     from botocore.model import OperationModel

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sixfold import errors
-from sixfold.auth import credentials
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
-from sixfold.tls import trust
+from sixfold.network import credentials
+from sixfold.network.tls import trust
 
 if TYPE_CHECKING:
     import ssl

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Concatenate
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
-from sixfold.tls import settings as tls_settings
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.catalog import Change, Entries, Store

@@ -12,8 +12,8 @@ import operator
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from sixfold import base64url
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.network import base64url
 
 type Items[T] = Iterable[tuple[str, T]] | Callable[[str], Iterable[tuple[str, T]]]
 """Pairs of (unique sort key, value), in any order.

@@ -1,11 +1,11 @@
-"""Provides AWS's protocols to the gateway. `sixfold.gateway.aws.protocols.Protocols` describes the methods."""
+"""Provides AWS's protocols to the gateway. `sixfold.gateway.aws_protocols.Protocols` describes the methods."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from sixfold.gateway.aws.protocols import Protocols
+from sixfold.gateway.aws_protocols import Protocols
 from sixfold.gateway.permissions import NoPermission
 from sixfold.gateway.routes import Gateway, Route
 from sixfold_functions.shared.aws import endpoint, models, parser, s3, validation

@@ -21,7 +21,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Message, Receive, Scope
 
-from sixfold.gateway.aws import protocols
+from sixfold.gateway import aws_protocols as protocols
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import BODY_TIMEOUT_S
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold.auth import credentials
 from sixfold.capability import FormatError, Problem
+from sixfold.network import credentials
 from sixfold_functions.shared.root_key import root_key, seals, unseal_secrets
 from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
 

@@ -7,7 +7,7 @@ and no log keeps a domain key (a key that encrypts key material) after it was de
 with its own seal, such as a key file.
 
 A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`. It starts to use a
-new domain key, or destroys an old one, only when all zones have the current key set (`kms/epochs.py`).
+new domain key, or destroys an old one, only when all zones have the current key set (`kms/keys/epochs.py`).
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from sixfold import zones
-from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
+from sixfold.network import credentials, zones
 from sixfold_functions.shared.root_key import root_key
 from sixfold_functions.shared.root_key.file_format import KeySet, PlaintextHeader
 from sixfold_functions.shared.root_key.seals.key_file import KeyFileSeal

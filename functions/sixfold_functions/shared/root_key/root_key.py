@@ -17,9 +17,9 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from sixfold import zones
 from sixfold.files import private_files, text_files
 from sixfold.files.lock import FileLock
+from sixfold.network import zones
 from sixfold_functions.shared.root_key import file_format, unseal_secrets
 from sixfold_functions.shared.root_key.file_format import KeySet as KeySet
 from sixfold_functions.shared.root_key.file_format import PlaintextHeader, RootKeyFile

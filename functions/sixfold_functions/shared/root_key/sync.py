@@ -15,12 +15,13 @@ import structlog
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import clock as clocks
-from sixfold import errors, zones
+from sixfold import errors
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
+from sixfold.machine import clock as clocks
+from sixfold.network import zones
+from sixfold.network.tls import trust
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.shared.root_key import replication, root_key, vault
 
 PATH = "/zones/key-set"

@@ -15,9 +15,9 @@ import hashlib
 import os
 from pathlib import Path
 
-from sixfold import platform
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
+from sixfold.machine import platform
 from sixfold_functions.shared.root_key.seals.seal import RootKeyError, translate_file_errors
 
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})

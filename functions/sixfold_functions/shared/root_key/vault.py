@@ -20,9 +20,10 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_functions.shared.root_key import root_key, unseal_secrets
 from sixfold_functions.shared.root_key.file_format import DomainKeys, KeySet

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 
 from sixfold import errors
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
-from sixfold_functions.shared import object_store
-from sixfold_functions.volume import disk
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup.archive import (
     READ_ATTEMPTS_MAX,
     Archive,
@@ -17,6 +16,7 @@ from sixfold_functions.volume.backup.archive import (
 )
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject
 from sixfold_functions.volume.backup.restore import to_redo_events
+from sixfold_functions.volume.nodes import disk
 
 BLOCKS_MAX = 16
 """Maximum number of the backup's blocks in memory, about 4 MiB."""

@@ -16,7 +16,7 @@ import msgspec
 import structlog
 
 from sixfold import errors
-from sixfold_functions.shared.object_store import ObjectMissingError, PrefixedStore, Store
+from sixfold_functions.shared.stores.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import chain, object_format, restore_plan, timeline
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, Chain, IdleMarker, Tail

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 import msgspec
 
 from sixfold.bus.base import Bus
-from sixfold.clock import Clock
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine.clock import Clock
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeKeyAdded
 from sixfold_functions.volume.backup.archive import KEYS, Archive
 from sixfold_functions.volume.backup.object_format import ObjectDamagedError

@@ -17,8 +17,8 @@ import msgspec
 
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
-from sixfold_functions.shared import object_store
-from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError, Store
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.stores.object_store import ObjectInfo, ObjectMissingError, Store
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, chain, object_cipher, snapshots, timeline
 from sixfold_functions.volume.backup.stores import VolumeStore

@@ -19,14 +19,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import errors, publisher, times
+from sixfold import errors, publisher
 from sixfold.bus import own_events, reader
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold_events import avro
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeRestored
-from sixfold_functions.volume import disk, settings, topics
+from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import chain, keys, restore_plan, snapshots, timeline
 from sixfold_functions.volume.backup.archive import (
     CLONES,
@@ -36,7 +37,8 @@ from sixfold_functions.volume.backup.archive import (
     register_clone,
 )
 from sixfold_functions.volume.backup.chain import BackupBatch
-from sixfold_functions.volume.disk import OsDisk
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.disk import OsDisk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Redo
 from sixfold_functions.volume.protocol.log import LogEnd

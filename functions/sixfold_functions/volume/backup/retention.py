@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from sixfold import times
+from sixfold.machine import times
 from sixfold_functions.volume.backup import snapshots, timeline
 from sixfold_functions.volume.backup.archive import (
     CLONES,

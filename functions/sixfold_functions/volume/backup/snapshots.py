@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold_functions.shared.object_store import ObjectMissingError
+from sixfold_functions.shared.stores.object_store import ObjectMissingError
 from sixfold_functions.volume.backup import object_format, timeline
 from sixfold_functions.volume.backup.archive import Archive, BackupError
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject

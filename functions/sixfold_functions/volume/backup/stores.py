@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from sixfold.files import private_files
-from sixfold_functions.shared import object_store
-from sixfold_functions.shared.object_store import ObjectInfo, ObjectMissingError, StoreError
 from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.stores.object_store import ObjectInfo, ObjectMissingError, StoreError
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import object_cipher
 from sixfold_functions.volume.backup.object_cipher import HEADER_BYTES, MAGIC, SEGMENT_BYTES, STORED_SEGMENT_BYTES

@@ -12,16 +12,17 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
-from sixfold_functions.shared import object_store
-from sixfold_functions.volume import discovery, disk, settings, topics
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import keys, relocation, restore, timeline, verify
 from sixfold_functions.volume.backup.archive import Archive, list_volumes
 from sixfold_functions.volume.backup.stores import VolumeStore
+from sixfold_functions.volume.nodes import discovery, disk
 from sixfold_functions.volume.protocol import placement
 
 _REQUESTS = "volume/_restores"

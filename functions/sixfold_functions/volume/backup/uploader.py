@@ -16,26 +16,29 @@ from collections.abc import Callable, Collection
 
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import errors, publisher, times
+from sixfold import errors, publisher
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
     VolumeNodeAcknowledged,
     VolumeRedoBatch,
 )
-from sixfold_functions.shared import object_store
-from sixfold_functions.volume import discovery, node_client, settings, status, topics
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import chain, keys, object_format, retention, snapshots
 from sixfold_functions.volume.backup.archive import OBJECT_BYTES_MAX, Archive, BackupError
 from sixfold_functions.volume.encryption import key_topic
-from sixfold_functions.volume.node_client import CompactedError, NodeClient
+from sixfold_functions.volume.nodes import discovery, node_client
+from sixfold_functions.volume.nodes.node_client import CompactedError, NodeClient
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
+from sixfold_functions.volume.tracker import status
 from sixfold_functions.volume.writer.retention import trim
 
 REPORT_INTERVAL_S = 30.0

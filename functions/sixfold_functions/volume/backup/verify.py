@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from sixfold_functions.shared import object_store
-from sixfold_functions.volume import node_client
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import chain, keys, object_format, snapshots
 from sixfold_functions.volume.backup.archive import CLONES, KEYS, PRUNING, READ_ATTEMPTS_MAX, START, Archive
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject
 from sixfold_functions.volume.encryption import cipher
-from sixfold_functions.volume.node_client import CompactedError, NodeClient
+from sixfold_functions.volume.nodes import node_client
+from sixfold_functions.volume.nodes.node_client import CompactedError, NodeClient
 from sixfold_functions.volume.protocol import epoch
 
 

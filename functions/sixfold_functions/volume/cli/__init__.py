@@ -19,7 +19,7 @@ from sixfold.cli.command import Result, Verbatim, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import client
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, retention, status
@@ -28,7 +28,7 @@ from sixfold_functions.volume.cli.keys import VolumeOption
 from sixfold_functions.volume.cli.restore import clone, delete, restore, serve
 from sixfold_functions.volume.encryption.settings import read_settings
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.status import VolumeState
+from sixfold_functions.volume.tracker.status import VolumeState
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -9,16 +9,17 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock as clocks
-from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
-from sixfold_functions.volume import node_client, settings
+from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup import verify as backup_verify
 from sixfold_functions.volume.backup.stores import VolumeStore
+from sixfold_functions.volume.nodes import node_client
 from sixfold_functions.volume.protocol import placement
 
 # Options of the commands for backups.

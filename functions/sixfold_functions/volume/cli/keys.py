@@ -9,9 +9,10 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeKeyAdded
 from sixfold_functions.volume import topics

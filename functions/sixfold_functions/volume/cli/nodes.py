@@ -12,20 +12,21 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
-from sixfold_functions.volume import discovery, node_client, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.errors import QuorumLostError, VolumeError
+from sixfold_functions.volume.nodes import discovery, node_client
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import Membership
-from sixfold_functions.volume.status import VolumeState
+from sixfold_functions.volume.tracker.status import VolumeState
 
 # Replacement of a node: checks before it starts, its progress and its result.
 

@@ -9,22 +9,25 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.machine import times
 from sixfold.process import Process
-from sixfold_functions.volume import deletion, discovery, disk, node_client, status, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
+from sixfold_functions.volume.backup.snapshot_client import Backup
 from sixfold_functions.volume.backup.stores import VolumeStore
 from sixfold_functions.volume.cli import backups
-from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.nodes import deletion, discovery, disk, node_client
+from sixfold_functions.volume.nodes.local_cluster import LocalCluster
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.snapshot_client import Backup
+from sixfold_functions.volume.tracker import status
 
 REPLY_TIMEOUT_S = 2.0
 """A storage node on another machine that does not reply within this time counts as stopped."""

@@ -8,11 +8,12 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, publisher, times
+from sixfold import errors, publisher
 from sixfold.bus.base import Bus
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold_events.types.volume import VolumeRetentionSet
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement

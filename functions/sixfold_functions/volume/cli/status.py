@@ -11,10 +11,10 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold.cli import output
-from sixfold.times import format_duration
+from sixfold.machine.times import format_duration
 from sixfold_functions.volume.client import ReadResult
 from sixfold_functions.volume.protocol import quorum
-from sixfold_functions.volume.status import BackupState, NodeState, ReplicaState, VolumeState
+from sixfold_functions.volume.tracker.status import BackupState, NodeState, ReplicaState, VolumeState
 
 BAR_ROWS = 6
 NODE_COLUMNS = 13

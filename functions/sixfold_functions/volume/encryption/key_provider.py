@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 import structlog
 
 from sixfold.bus.base import Bus, BusUnavailableError
-from sixfold.clock import Clock
 from sixfold.concurrency.backoff import Backoff
+from sixfold.machine.clock import Clock
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.errors import KeyServiceUnavailableError
 

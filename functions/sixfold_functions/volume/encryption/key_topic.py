@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeKeyAdded
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.errors import SixfoldError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeKeyAdded
 from sixfold_functions.volume.encryption import cipher, key_topic
 from sixfold_functions.volume.encryption.cipher import Decryptor, Encryptor

@@ -13,8 +13,8 @@ import httpx
 
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError
-from sixfold.clock import Clock
 from sixfold.files import system_file
+from sixfold.machine.clock import Clock
 from sixfold_functions.iam.client import (
     Credentials,
     StsError,

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
 
 _PREFIX = avro.codec(VolumeRedoBatch).prefix

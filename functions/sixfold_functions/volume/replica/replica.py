@@ -19,19 +19,20 @@ from typing import NamedTuple, Self
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import LATEST, Bus, BusError, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold_events.errors import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeReadPointReported, VolumeRedoBatch
-from sixfold_functions.volume import discovery, errors, topics
+from sixfold_functions.volume import errors, topics
 from sixfold_functions.volume.encryption.key_provider import wait_for_kms
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.encryption.settings import KeySettings
-from sixfold_functions.volume.node_client import (
+from sixfold_functions.volume.nodes import discovery
+from sixfold_functions.volume.nodes.node_client import (
     READ_TIMEOUTS,
     CompactedError,
     CorruptLogError,

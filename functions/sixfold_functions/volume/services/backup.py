@@ -6,9 +6,10 @@ import asyncio
 import dataclasses
 from collections.abc import Callable
 
-from sixfold import errors, zones
+from sixfold import errors
+from sixfold.network import zones
 from sixfold.process import Process
-from sixfold_functions.shared import zone_client
+from sixfold_functions.shared.zones import zone_client
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, system, uploader
 from sixfold_functions.volume.backup.stores import VolumeStore

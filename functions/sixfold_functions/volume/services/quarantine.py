@@ -7,12 +7,12 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold_functions.volume import node_client
-from sixfold_functions.volume.disk import Disk
+from sixfold_functions.volume.nodes import node_client
+from sixfold_functions.volume.nodes.disk import Disk
 from sixfold_functions.volume.protocol import placement, quorum
 
 ROUNDS = 5

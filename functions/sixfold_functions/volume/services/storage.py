@@ -14,17 +14,18 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
-from sixfold_functions.volume import discovery, locations, topics
+from sixfold_functions.volume import topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.backup.stores import VolumeStore
-from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
-from sixfold_functions.volume.node_client import NodeClient, poll
+from sixfold_functions.volume.nodes import discovery, locations
+from sixfold_functions.volume.nodes.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
+from sixfold_functions.volume.nodes.node_client import NodeClient, poll
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import Membership
 from sixfold_functions.volume.services.quarantine import quarantine

@@ -9,7 +9,7 @@ import random
 
 import structlog
 
-from sixfold import zones
+from sixfold.network import zones
 from sixfold.process import Process
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.backup import system

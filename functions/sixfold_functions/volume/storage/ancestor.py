@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Protocol
 
 from sixfold import errors
-from sixfold_events import avro
+from sixfold_events.formats import avro
 from sixfold_events.types.volume import VolumeReadRequested, VolumeRedoBatch, VolumeRestored
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.protocol.log import LogEnd
 from sixfold_functions.volume.storage import index, segment_log

@@ -11,8 +11,8 @@ import zlib
 from pathlib import Path
 
 from sixfold import errors
-from sixfold_functions.volume import disk
-from sixfold_functions.volume.disk import Disk, File
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.disk import Disk, File
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.protocol.epoch import format_epoch
 

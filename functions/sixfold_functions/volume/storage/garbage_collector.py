@@ -13,9 +13,9 @@ from collections.abc import Callable
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeRedoBatch
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol import retention
 from sixfold_functions.volume.protocol.acceptor import to_entry
 from sixfold_functions.volume.protocol.log import LogEnd

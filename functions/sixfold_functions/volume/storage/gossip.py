@@ -12,13 +12,13 @@ from collections.abc import Callable
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError
+from sixfold.machine import clock as clocks
 from sixfold_events.errors import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadReplied
-from sixfold_functions.volume import node_client
-from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes import node_client
+from sixfold_functions.volume.nodes.node_client import CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import gossip
 from sixfold_functions.volume.protocol.gossip import GossipPlan, LogSummary, PeerRequest
 from sixfold_functions.volume.storage.node import StorageNode

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold_functions.volume import disk
-from sixfold_functions.volume.disk import Disk, File
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.disk import Disk, File
 from sixfold_functions.volume.storage import segment_log
 
 _ROW = struct.Struct(">QQIQI")

@@ -10,9 +10,9 @@ from typing import Self, cast
 
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import platform
 from sixfold.bus.base import BusUnavailableError
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume.protocol import link
 from sixfold_functions.volume.storage.node import StorageNode

@@ -16,9 +16,9 @@ import msgspec
 from sixfold import errors
 from sixfold.bus import own_events
 from sixfold.bus.base import Record
-from sixfold_events import avro
 from sixfold_events.errors import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import avro
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeLogTruncated,
     VolumeNodeAcknowledged,
@@ -27,8 +27,9 @@ from sixfold_events.types.volume import (
     VolumeRedoBatch,
     VolumeRestored,
 )
-from sixfold_functions.volume import disk, settings
-from sixfold_functions.volume.disk import LOCK_FILE, Disk, File
+from sixfold_functions.volume import settings
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.disk import LOCK_FILE, Disk, File
 from sixfold_functions.volume.protocol import link, redo_codec, retention
 from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
 from sixfold_functions.volume.protocol.log import LogEnd

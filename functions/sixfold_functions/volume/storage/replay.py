@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold_functions.volume import disk
+from sixfold_functions.volume.nodes import disk
 from sixfold_functions.volume.protocol.acceptor import Acceptor, NodeState, Redo
 from sixfold_functions.volume.storage import ancestor, frames, index, segment_log
 

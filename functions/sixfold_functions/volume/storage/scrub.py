@@ -14,15 +14,15 @@ from dataclasses import dataclass
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError
 from sixfold.concurrency.tasks import race
+from sixfold.machine import clock as clocks
 from sixfold_events.errors import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
-from sixfold_functions.volume import disk
-from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.node_client import CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import frames, index, segment_repair
 from sixfold_functions.volume.storage.node import StorageNode

@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold_functions.volume import disk as disks
-from sixfold_functions.volume.disk import LogDamagedError, LogFailedError, LogForeignError
+from sixfold_functions.volume.nodes import disk as disks
+from sixfold_functions.volume.nodes.disk import LogDamagedError, LogFailedError, LogForeignError
 from sixfold_functions.volume.storage import control_files, frames
 from sixfold_functions.volume.storage.frames import SUFFIX
 

@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold_events import avro
+from sixfold_events.classes.event import Event
 from sixfold_events.errors import DecodeError
-from sixfold_events.event import Event
+from sixfold_events.formats import avro
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
-from sixfold_functions.volume import disk
-from sixfold_functions.volume.disk import Disk
+from sixfold_functions.volume.nodes import disk
+from sixfold_functions.volume.nodes.disk import Disk
 from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.storage import frames, index, segment_log
 from sixfold_functions.volume.storage.segment_log import FrameLocation

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import (
     LATEST,
@@ -26,8 +25,9 @@ from sixfold.bus.base import (
     TopicPartition,
 )
 from sixfold.concurrency.tasks import cancel_and_wait, race
+from sixfold.machine import clock as clocks
 from sixfold_events import Event
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeNodeAcknowledged,
     VolumeReadReplied,
@@ -35,10 +35,11 @@ from sixfold_events.types.volume import (
     VolumeScrubReported,
     VolumeScrubRequested,
 )
-from sixfold_functions.volume import discovery, disk, topics
-from sixfold_functions.volume.node_client import PREFETCHES_MAX
+from sixfold_functions.volume import topics
+from sixfold_functions.volume.nodes import discovery, disk
+from sixfold_functions.volume.nodes.node_client import PREFETCHES_MAX
+from sixfold_functions.volume.nodes.record_encoder import RecordEncoder
 from sixfold_functions.volume.protocol import link, placement, redo_codec
-from sixfold_functions.volume.record_encoder import RecordEncoder
 from sixfold_functions.volume.storage import garbage_collector, gossip, links, node, scrub, state_sync
 from sixfold_functions.volume.storage.node import StorageNode
 

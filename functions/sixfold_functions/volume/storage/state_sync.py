@@ -14,14 +14,14 @@ from collections.abc import Callable
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, BusError, NewRecord
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import race
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
-from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import gossip, placement
 from sixfold_functions.volume.protocol.gossip import LogSummary
 from sixfold_functions.volume.storage.node import StorageNode

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, BusError
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol.recovery import Recovery

@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeAppendRequested
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.encryption.key_provider import wait_for_kms

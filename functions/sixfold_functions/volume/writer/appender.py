@@ -15,10 +15,10 @@ import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from sixfold import clock as clocks
 from sixfold.bus import own_events
 from sixfold.bus.base import Channel
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume import errors, topics
 from sixfold_functions.volume.protocol import link, redo_codec

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from sixfold.clock import Clock
 from sixfold.errors import UsageError
+from sixfold.machine.clock import Clock
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.encryption import cipher
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.errors import KeysLostError
-from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement
 
 

@@ -9,15 +9,15 @@ from typing import cast
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, Channel
 from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold_events.types.volume import VolumeRedoBatch
+from sixfold_functions.volume.nodes.record_encoder import RecordEncoder
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
-from sixfold_functions.volume.record_encoder import RecordEncoder
 from sixfold_functions.volume.writer.change_signal import ChangeSignal
 from sixfold_functions.volume.writer.redo_sender import QUEUE_BYTES_MAX, RedoSender
 

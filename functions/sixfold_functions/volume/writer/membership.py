@@ -10,13 +10,14 @@ import asyncio
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
-from sixfold_functions.volume import discovery, node_client, topics
+from sixfold_functions.volume import topics
+from sixfold_functions.volume.nodes import discovery, node_client
 from sixfold_functions.volume.protocol import placement, reconfiguration
 from sixfold_functions.volume.protocol.membership import Membership, MembershipError, from_event, to_event
 from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier

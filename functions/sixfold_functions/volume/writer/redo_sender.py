@@ -16,17 +16,17 @@ from typing import NamedTuple, Protocol
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import BusError, Channel, NewRecord, RecordTooLargeError, UnknownTopicError
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold_events import Event
-from sixfold_events.cloudevents import Header
+from sixfold_events.records.cloudevents import Header
 from sixfold_events.types.volume import VolumeLogTruncated, VolumeNodeAcknowledged, VolumeNodeAdmitted, VolumeRedoBatch
+from sixfold_functions.volume.nodes.record_encoder import RecordEncoder
 from sixfold_functions.volume.protocol import recovery, redo_codec, sequencer
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX
-from sixfold_functions.volume.record_encoder import RecordEncoder
 
 CALLS_MAX = 2
 """Maximum number of publish calls to all nodes in flight: the records of one are being stored while the next one is

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusError
 from sixfold.concurrency.tasks import cancel_and_wait
+from sixfold.machine import clock as clocks
 from sixfold_events.errors import DecodeError
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch
-from sixfold_functions.volume.node_client import CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import reconfiguration, repair, sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer import redo_sender

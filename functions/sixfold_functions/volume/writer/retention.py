@@ -15,13 +15,13 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import own_events
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.bus.reader import read_to_end
 from sixfold.clock_guard import ClockGuard
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
     VolumeReadPointReported,
@@ -31,7 +31,7 @@ from sixfold_events.types.volume import (
     VolumeTrimRequested,
 )
 from sixfold_functions.volume import topics
-from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
+from sixfold_functions.volume.nodes.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, retention
 from sixfold_functions.volume.protocol.retention import READER_TIMEOUT_S, ReadPoints
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 import contextlib
 import random
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusError, TopicPartition
+from sixfold.machine import clock as clocks
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.status import WRITER_SILENT_S
+from sixfold_functions.volume.tracker.status import WRITER_SILENT_S
 
 POLL_INTERVAL_S = 2.0
 JITTER_S = 6.0

@@ -7,13 +7,14 @@ from dataclasses import dataclass
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus import own_events
 from sixfold.bus.base import Bus
 from sixfold.concurrency.backoff import FULL_JITTER, Backoff
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeEpochStarted, VolumeRedoBatch
-from sixfold_functions.volume import node_client, topics
+from sixfold_functions.volume import topics
+from sixfold_functions.volume.nodes import node_client
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.epoch import format_epoch
 from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState, StartPoint

@@ -17,16 +17,17 @@ import random
 from collections.abc import Coroutine, Sequence
 from typing import Any, Self
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.tasks import cancel_and_wait
-from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.volume import errors, node_client, topics
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
+from sixfold_functions.volume import errors, topics
 from sixfold_functions.volume.encryption import cipher
 from sixfold_functions.volume.encryption.key_provider import wait_for_kms
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.encryption.settings import KeySettings
+from sixfold_functions.volume.nodes import node_client
 from sixfold_functions.volume.protocol import placement, recovery
 from sixfold_functions.volume.protocol.epoch import TAG_BITS
 from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier

@@ -14,9 +14,9 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sixfold import platform
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.machine import platform
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus.acls import AccessList, Resource
 from sixfold.bus.base import BusRejectedError, TopicSpec
 from sixfold.bus.embedded import protocol, record_batch
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 
 if TYPE_CHECKING:
     from sixfold.bus.embedded.metadata import TopicCatalog  # with SQLite, which `issue_token` does not need

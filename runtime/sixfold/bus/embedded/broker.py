@@ -17,7 +17,6 @@ from typing import NamedTuple
 import apsw
 import structlog
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.acls import Resource
@@ -27,6 +26,7 @@ from sixfold.bus.embedded.authorizer import Authorizer
 from sixfold.bus.embedded.metadata import GroupOffsets
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import PartitionLog, Store
+from sixfold.machine import clock as clocks
 
 # Group commit: writes that arrive during a commit are stored in the next one, with a single fsync.
 # The broker thread reads all ready sockets, commits the writes, then sends the replies. The disk determines the pace,

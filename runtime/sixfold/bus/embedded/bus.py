@@ -10,7 +10,6 @@ from typing import Self
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus import changes, validation
 from sixfold.bus.base import (
     ANY_PARTITION,
@@ -37,6 +36,7 @@ from sixfold.bus.embedded.channel import EmbeddedChannel
 from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.bus.embedded.group_consumer import GroupConsumer
 from sixfold.bus.embedded.state_exporter import EmbeddedStateExporter
+from sixfold.machine import clock as clocks
 
 
 class EmbeddedExporter:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import partitioner, validation
 from sixfold.bus.base import (
@@ -20,6 +19,7 @@ from sixfold.bus.base import (
 from sixfold.bus.embedded import Settings, protocol, record_batch
 from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.concurrency.tasks import discard_error, shield
+from sixfold.machine import clock as clocks
 
 
 class TopicCache:

@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, get_socket_path, protocol
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 
 if TYPE_CHECKING:
     from sixfold.bus.embedded.server import Server

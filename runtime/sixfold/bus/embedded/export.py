@@ -16,10 +16,10 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus import changes
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, metadata, protocol, record_batch, storage
+from sixfold.machine import clock as clocks
 
 CHANGED_KEYS_MAX = 1_000_000
 """If an export falls behind by more keys, they are forgotten, and it gets all rows again."""

@@ -22,8 +22,8 @@ from typing import NoReturn
 import apsw
 import apsw.sqlite_extra
 
-from sixfold import platform
 from sixfold.bus.base import BusError
+from sixfold.machine import platform
 
 PAGE_BYTES = 4096
 CHECKSUM_BYTES = 8

@@ -20,12 +20,12 @@ import apsw
 import msgspec
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.embedded import Settings, integrity
 from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.storage import OFFSET_MAX, BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
 from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
+from sixfold.machine import clock as clocks
 from sixfold_events.types.system import ScheduleFired
 
 STEP_BYTES = 512 * 1024

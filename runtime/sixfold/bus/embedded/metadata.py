@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Sequence
 import apsw
 import msgspec
 
-from sixfold import platform
 from sixfold.bus import validation
 from sixfold.bus.base import TopicConflictError, TopicSpec
 from sixfold.bus.embedded import protocol
 from sixfold.bus.embedded.storage import PartitionLog, Store
+from sixfold.machine import platform
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(TopicSpec)

@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.bus import changes
 from sixfold.bus.base import (
     ANY_PARTITION,
@@ -31,6 +31,7 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
+from sixfold.machine import platform
 
 # Framing: a length of four bytes, big-endian, then one message.
 

@@ -19,7 +19,6 @@ import msgspec
 import structlog
 import uvloop
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.embedded import OWNER_SOCKET, TOKEN_SOCKET, Settings, get_socket_path
 from sixfold.bus.embedded.broker import Broker
@@ -27,6 +26,7 @@ from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store, corruption_error
 from sixfold.concurrency.tasks import shield
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
 
 _SWITCH_INTERVAL_S = 0.0005
 _log = structlog.get_logger(__name__)

@@ -14,11 +14,11 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import platform
 from sixfold.bus.base import BusError, DiskFullError, Record, TopicPartition, TopicSpec
 from sixfold.bus.changes import StoredLog
 from sixfold.bus.embedded import Settings, integrity, protocol, record_batch
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 
 # Distinguishes a damaged log from a failed write.
 # After a failed write, another owner can continue with the readable data. A damaged log stays damaged for every owner.

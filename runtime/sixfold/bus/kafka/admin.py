@@ -18,7 +18,6 @@ from aiokafka.protocol.admin import AlterConfigsRequest, DeleteRecordsRequest
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import (
@@ -33,6 +32,7 @@ from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import CONNECT_ATTEMPT_S, KafkaSettings
 from sixfold.bus.kafka.topic_requests import REPLICAS, Result, TopicRequest
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 
 METADATA_PROPAGATION_S = 0.5
 """How long to retry if a broker does not know a topic: brokers learn of a new topic one after another."""

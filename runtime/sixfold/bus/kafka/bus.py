@@ -10,7 +10,6 @@ from typing import Self
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
     ANY_PARTITION,
@@ -47,11 +46,13 @@ from sixfold.bus.kafka import (
 from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.state import deletion_check, readers, restore, store
-from sixfold.bus.kafka.state.exporter import KafkaStateExporter
+from sixfold.bus.kafka.queries import deletion_check, readers
+from sixfold.bus.kafka.queries.exporter import KafkaStateExporter
+from sixfold.bus.kafka.state import restore, store
 from sixfold.bus.kafka.topic_listing import TopicLister
 from sixfold.bus.kafka.topic_partitioners import TopicPartitioners
 from sixfold.concurrency.waits import Wait
+from sixfold.machine import clock as clocks
 
 
 class KafkaBus:

@@ -11,7 +11,6 @@ from typing import Any, Self
 import structlog
 from aiokafka import errors as kafka
 
-from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
 from sixfold.bus.kafka import admin, leader_epochs, positions, producer
@@ -23,6 +22,7 @@ from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.concurrency.backoff import Backoff
+from sixfold.machine import clock as clocks
 
 # Connections to the leaders of partitions.
 

@@ -16,13 +16,13 @@ from typing import Any, Self, cast
 
 import uvloop
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import EARLIEST, Listener, Record, Start, SyncRowReader, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.record_buffer import RecordBuffer
 from sixfold.bus.kafka.consumer import KafkaConsumer
+from sixfold.machine import clock as clocks
 
 CLOSE_TIMEOUT_S = 5.0
 """Time for remaining tasks after the bus was closed."""

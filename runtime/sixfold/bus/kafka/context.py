@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.bus.kafka import offsets, producer, rebalance
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.client import connection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.long_polling import SharedFetcher
+from sixfold.machine import clock as clocks
 
 
 class ClientContext(NamedTuple):

@@ -17,13 +17,13 @@ from aiokafka import errors as kafka
 from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Array, Int16, Int32, Int64, Schema, String
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.bus.kafka import positions
 from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.client import aiokafka_internals
 from sixfold.bus.kafka.client.topic_versions import TopicVersion
 from sixfold.bus.kafka.positions import NO_EPOCH, NO_TOPIC_ID, LogVersion
+from sixfold.machine import clock as clocks
 
 EPOCH_ERRORS = (74, 75)
 """FENCED_LEADER_EPOCH and UNKNOWN_LEADER_EPOCH: the broker knows a later or only an earlier epoch than the request."""

@@ -9,15 +9,14 @@ from typing import Any
 
 from aiokafka.protocol.commit import OffsetCommitRequest
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import FencedError, State, TopicPartition
-from sixfold.bus.kafka import positions, transactions
+from sixfold.bus.kafka import changelog, positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.state import changelog
+from sixfold.machine import clock as clocks
 
 POLL_INTERVAL_S = 0.005
 

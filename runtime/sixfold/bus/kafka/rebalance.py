@@ -16,12 +16,12 @@ from typing import Any
 
 from aiokafka import ConsumerRebalanceListener
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Listener, TopicPartition
 from sixfold.bus.kafka.client import aiokafka_internals, connection, topic_versions
 from sixfold.bus.kafka.fetcher import Fetcher
 from sixfold.bus.kafka.topic_listing import TopicLister
+from sixfold.machine import clock as clocks
 
 _log = logging.getLogger(__name__)
 _TopicCallback = Callable[[Mapping[str, topic_versions.TopicVersion]], None]

@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import times
 from sixfold.bus import changelog_topics, offset_metadata
 from sixfold.bus.base import PositionError, TopicPartition
-from sixfold.bus.kafka import leader_epochs, positions
+from sixfold.bus.kafka import changelog, leader_epochs, positions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.positions import LogVersion, StoredPosition
-from sixfold.bus.kafka.state import changelog, lost_rows
+from sixfold.bus.kafka.state import lost_rows
+from sixfold.machine import times
 
 
 class Evidence(NamedTuple):

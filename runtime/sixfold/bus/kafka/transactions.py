@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 from aiokafka import errors as kafka
 from aiokafka.structs import OffsetAndMetadata
 
-from sixfold import clock as clocks
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import (
     BusError,
@@ -35,7 +34,7 @@ from sixfold.bus.base import (
     State,
     TopicPartition,
 )
-from sixfold.bus.kafka import leader_epochs, positions, start_positions
+from sixfold.bus.kafka import changelog, leader_epochs, positions, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing, topic_versions
 from sixfold.bus.kafka.client.connector import Connector
@@ -44,7 +43,8 @@ from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.transaction_timeout import TransactionTimeout
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.outbox import Outbox
-from sixfold.bus.kafka.state import changelog, tables
+from sixfold.bus.kafka.state import tables
+from sixfold.machine import clock as clocks
 
 ATOMIC_MARKER = "atomic"
 """Metadata of offsets committed in a transaction. The next owner must then fence the previous one before it reads."""

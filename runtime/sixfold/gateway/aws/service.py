@@ -6,9 +6,9 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
-from sixfold.auth.credentials import Principal
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.network.credentials import Principal
 
 
 class Address(NamedTuple):

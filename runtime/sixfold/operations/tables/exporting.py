@@ -9,17 +9,17 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 from sixfold.operations.tables import json_values, lines, row_store, timer_data
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.state import rows, timers, windows
 from sixfold.topics import TICKS
-from sixfold.worker import topic_monitor
+from sixfold.worker.control import topic_monitor
 
 _PROGRESS_STEPS = 1000
 """Of SQLite's virtual machine. A row takes about ten."""

@@ -21,7 +21,7 @@ from sixfold.operations.tables.row_store import RowStore
 from sixfold.operations.tables.snapshot import Snapshot
 from sixfold.state import declarations, ownership, rows, timers, windows
 from sixfold.topics import TICKS
-from sixfold_events.event import NULL_KEY_NAME
+from sixfold_events.classes.event import NULL_KEY_NAME
 
 _EXPIRY_MS_MIN = 10**11
 """A lower value is in seconds."""

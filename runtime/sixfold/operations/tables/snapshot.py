@@ -20,9 +20,11 @@ from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFu
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.state import declarations, ownership, rows, timers, windows
 from sixfold.topics import list_uses
-from sixfold.worker import origins, pause, progress
+from sixfold.worker.control import pause
 from sixfold.worker.event_time.partition import NO_CHECKPOINT
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
+from sixfold.worker.ordering import origins
+from sixfold.worker.takeover import progress
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

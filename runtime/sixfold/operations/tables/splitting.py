@@ -19,7 +19,7 @@ from sixfold.operations.tables.row_store import Row, RowStore
 from sixfold.operations.tables.writer import Writes
 from sixfold.state import ownership, rows, timers, window_store, windows
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
-from sixfold_events.event import NULL_KEY_NAME
+from sixfold_events.classes.event import NULL_KEY_NAME
 
 
 class Splitter:

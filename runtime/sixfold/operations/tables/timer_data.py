@@ -10,8 +10,11 @@ import msgspec
 from sixfold.bus import binding
 from sixfold.declaration.functions import AnyFunction
 from sixfold.operations.tables import json_values, lines
-from sixfold_events import Event, avro, cloudevents, json_format, models, plain
-from sixfold_events.event import get_key
+from sixfold_events import Event
+from sixfold_events.classes import models
+from sixfold_events.classes.event import get_key
+from sixfold_events.formats import avro, json_format
+from sixfold_events.records import cloudevents, plain
 
 
 def add(timer: lines.TimerValue, function: AnyFunction) -> lines.TimerValue:

@@ -14,18 +14,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError, BusRejectedError, OffsetAndMetadata, State, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.files.lock import FileLock
 from sixfold.invocation import event_ids
+from sixfold.machine import clock as clocks
 from sixfold.operations.tables.row_store import Change, RowStore
 from sixfold.operations.tables.snapshot import Revision, Snapshot
 from sixfold.process import Process
 from sixfold.state import rows, timers
 from sixfold.state.timer_store import TimerStore
-from sixfold.worker import pause
+from sixfold.worker.control import pause
 
 PAGE_ROWS = 2_000
 PAGE_BYTES = 4_000_000

@@ -10,22 +10,24 @@ from typing import Any
 
 import structlog
 
-from sixfold import clock as clocks
-from sixfold import errors, origin, times
+from sixfold import errors
+from sixfold.bus import origin
 from sixfold.bus.base import BusUnavailableError, FencedError, Record
 from sixfold.concurrency.repeat_filter import RepeatFilter
 from sixfold.declaration.functions import AnyFunction
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
-from sixfold.worker.event_time import rounds
+from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.event_time.partition import NO_CHECKPOINT, TimeOrderedPartition
 from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Checkpoint, Round, Sequencer
 from sixfold.worker.event_time.triggers import Triggers
-from sixfold.worker.origins import OriginReader
+from sixfold.worker.ordering.origins import OriginReader
+from sixfold.worker.ordering.queues import Run, Submit
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.queues import Run, Submit
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.timers import rounds
 
 IDLE_AFTER_S = 5.0
 """A function that has handled nothing for this long makes its rounds `IDLE_ROUND_FACTOR` times less often."""

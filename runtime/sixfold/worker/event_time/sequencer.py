@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import origin
+from sixfold.bus import origin
 from sixfold.bus.base import Record, Rows, TopicPartition
 from sixfold.declaration.window_specs import Spec
 from sixfold.worker.event_time.arrivals import OVERDUE_MS, ArrivalWriter

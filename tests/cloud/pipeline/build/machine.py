@@ -22,7 +22,7 @@ from tests.cloud.git import local_server
 from tests.cloud.pipeline.local_system import Checkout, harness, role
 from tests.support.waiting import eventually
 
-from sixfold import clock
+from sixfold.machine import clock
 from sixfold_events.types.pipeline import ActionReported, Artifact, BuildRequested, Origin
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git.client import GitRepositories
@@ -31,7 +31,8 @@ from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import build_user, directories, logs
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
-from sixfold_functions.shared import content_store, sandbox
+from sixfold_functions.shared.programs import sandbox
+from sixfold_functions.shared.stores import content_store
 
 ROLE = "arn:aws:iam::000000000000:role/builder"
 WAIT = "touch begun; while [ ! -e go ]; do sleep 0.02; done"

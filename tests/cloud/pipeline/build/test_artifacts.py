@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from sixfold_functions.pipeline.build import artifacts, logs
-from sixfold_functions.shared import archive
+from sixfold_functions.shared.stores import archive
 
 
 @pytest.fixture(autouse=True)

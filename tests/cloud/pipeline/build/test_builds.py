@@ -26,7 +26,7 @@ from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import artifacts, cache, directories, logs, processes, runner
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import EnvironmentVariable, Files, Work
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import content_store
 
 JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase name="later"><skipped/></testcase>
 <testcase classname="a" name="bad"><failure message="1 != 2">line 3</failure></testcase></testsuite></testsuites>"""

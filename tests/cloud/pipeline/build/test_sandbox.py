@@ -25,7 +25,7 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam import credential_files
 from sixfold_functions.pipeline.build import build_user, builder, isolation, processes
-from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.programs import sandbox
 
 pytestmark = pytest.mark.needs("bwrap")
 

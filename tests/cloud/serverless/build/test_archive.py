@@ -14,8 +14,8 @@ from tests.support.projects import PRIVATE, PUBLIC, write_files
 from sixfold.process import Process
 from sixfold_functions.serverless.build import archive, objects
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.shared import archive as archives
-from sixfold_functions.shared import content_store
+from sixfold_functions.shared.stores import archive as archives
+from sixfold_functions.shared.stores import content_store
 
 
 def list_names(packed: archive.Archive) -> set[str]:

@@ -9,9 +9,10 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 
 from sixfold.process import Process
 from sixfold_functions.serverless import catalog, changes
-from sixfold_functions.serverless.build import checks, installation
+from sixfold_functions.serverless.build import installation
+from sixfold_functions.serverless.host import checks
 from sixfold_functions.serverless.model import LIVE, Application, CheckResult, Declaration
-from sixfold_functions.serverless.release import checking
+from sixfold_functions.serverless.requests import checking
 
 APP = """\
 import asyncio, os

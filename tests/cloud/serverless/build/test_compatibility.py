@@ -14,15 +14,15 @@ from tests.cloud.schema_registry import local_server
 from tests.support import buses, naming
 from tests.support.projects import write_files
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicSpec
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.schema_registry import announcements
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.testing import Harness
-from sixfold_events import compatibility
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.formats import compatibility
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.sandboxed.checks.application import Checks
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest, Request
 

@@ -26,9 +26,10 @@ from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.installer import Lock
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.capability import capability
-from sixfold_functions.serverless.isolation.launch import open_launch
+from sixfold_functions.serverless.launch import open_launch
 from sixfold_functions.serverless.model import Version
-from sixfold_functions.shared import content_store, garbage_collection, sandbox
+from sixfold_functions.shared.programs import sandbox
+from sixfold_functions.shared.stores import content_store, garbage_collection
 
 OLD = build_wheel("greeting", "1.0")
 NEW = build_wheel("greeting", "2.0")
@@ -76,7 +77,9 @@ async def test_code_sees_only_the_core_and_the_extras_that_it_names(process: Pro
     source = f"import importlib.util as util; print(*filter(util.find_spec, {names}))"
     plain = await lock(process, {"src/helper.py": ""})
     assert plain.code.lock_digest == ""
-    output = await run(process, plain, f"{source}; from sixfold import extras; print(extras.install_command('otel'))")
+    output = await run(
+        process, plain, f"{source}; from sixfold.machine import extras; print(extras.install_command('otel'))"
+    )
     assert output.startswith("sixfold msgspec app helper\nadd sixfold[otel] to the requirements")
     extended = await lock(process, {"requirements.txt": "sixfold[gateway]>=0.1"})
     assert await run(process, extended, source) == "sixfold msgspec app cryptography"

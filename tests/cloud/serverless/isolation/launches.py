@@ -22,8 +22,8 @@ from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.build import installation
-from sixfold_functions.serverless.isolation.launch import open_launch
-from sixfold_functions.serverless.launches import Launch
+from sixfold_functions.serverless.isolation.launches import Launch
+from sixfold_functions.serverless.launch import open_launch
 from sixfold_functions.serverless.model import Configuration, Version
 
 NAME = "shop"

@@ -11,8 +11,8 @@ from tests.support.records import read_all
 from tests.support.waiting import collect, eventually
 
 from sixfold.bus.base import NewRecord, TopicPartition, TopicSpec
-from sixfold_functions.serverless.build import checks
-from sixfold_functions.serverless.isolation import launch
+from sixfold_functions.serverless import launch
+from sixfold_functions.serverless.host import checks
 from sixfold_functions.serverless.model import Configuration, Declaration
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)]

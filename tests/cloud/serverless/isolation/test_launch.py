@@ -16,10 +16,11 @@ from tests.support.waiting import eventually
 from sixfold import bus as buses
 from sixfold.bus.acls import Acl
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.schema_registry.capability import capability as registry_capability
-from sixfold_functions.serverless.isolation import client_settings, launch, variables
-from sixfold_functions.shared import sandbox
+from sixfold_functions.serverless import launch
+from sixfold_functions.serverless.isolation import client_settings, variables
+from sixfold_functions.shared.programs import sandbox
 
 pytestmark = pytest.mark.slow
 

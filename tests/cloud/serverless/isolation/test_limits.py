@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.conftest import missing
 
-from sixfold import platform
-from sixfold.clock import SystemClock
+from sixfold.machine import platform
+from sixfold.machine.clock import SystemClock
 from sixfold_functions.serverless.isolation import limits
 
 LIMIT_MB = 64

@@ -11,9 +11,9 @@ from tests.cloud.kms.local_system import System, document
 from tests.cloud.serverless.isolation.launches import ID, NAME, TRUST, create_role, create_version, start_probe
 from tests.support.waiting import eventually
 
-from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
+from sixfold.network.credentials import Principal
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import credential_files, policy_check
 from sixfold_functions.serverless.isolation import role, variables

@@ -14,10 +14,11 @@ from tests.cloud.kms.local_system import System
 from tests.cloud.serverless.isolation.launches import ID, NAME, create_role, create_version, start_probe
 from tests.support import projects
 
-from sixfold import platform
+from sixfold.machine import platform
 from sixfold_functions.iam import client as iam
-from sixfold_functions.serverless.build import checks
+from sixfold_functions.serverless.host import checks
 from sixfold_functions.serverless.isolation import role
+from sixfold_functions.serverless.isolation.launches import VariablesError
 from sixfold_functions.serverless.isolation.variables import (
     SERVICE_KEY,
     check_variables,
@@ -25,7 +26,6 @@ from sixfold_functions.serverless.isolation.variables import (
     encrypt_variables,
     find_key_problems,
 )
-from sixfold_functions.serverless.launches import VariablesError
 from sixfold_functions.serverless.model import Configuration
 from sixfold_functions.shared.root_key import unseal_secrets
 from sixfold_functions.shared.root_key.vault import open_vault

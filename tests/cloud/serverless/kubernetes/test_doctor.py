@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from sixfold_functions.serverless.host.checks import find_problems
-from sixfold_functions.serverless.host.desired import Workload
+from sixfold_functions.serverless.checks import find_problems
+from sixfold_functions.serverless.desired import Workload
 from sixfold_functions.serverless.model import Controller, FunctionStatus
 
 

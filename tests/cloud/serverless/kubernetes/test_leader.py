@@ -22,12 +22,12 @@ from sixfold.bus.base import BusError, NewRecord, TopicPartition
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import UsageError
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.catalog import APPLICATIONS, EVENTS, RELEASES, STORE, VERSIONS, ForeignCatalogError
 from sixfold_functions.serverless.kubernetes import leader as leaders
 from sixfold_functions.serverless.model import Application, Release, ReleaseState
-from sixfold_functions.serverless.release import requests
-from sixfold_functions.serverless.release.plan import ConflictError
+from sixfold_functions.serverless.requests import requests
+from sixfold_functions.serverless.requests.plan import ConflictError
 from sixfold_functions.shared.catalog import open_writer
 
 pytestmark = [pytest.mark.slow, pytest.mark.kafka]

@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from tests.cloud.serverless.test_release_plan import DRAFT
 from tests.framework.cli.commands import Sixfold
 
-from sixfold import extras
 from sixfold.bus.base import Placement
 from sixfold.errors import UsageError
+from sixfold.machine import extras
+from sixfold_functions.serverless.build import images
 from sixfold_functions.serverless.canary import watch
 from sixfold_functions.serverless.canary.reports import Reports
-from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
-from sixfold_functions.serverless.kubernetes import assignments, images, objects, pods
+from sixfold_functions.serverless.desired import WorkerSpec, Workload
+from sixfold_functions.serverless.kubernetes import assignments, objects, pods
 from sixfold_functions.serverless.model import Configuration, Declaration, FunctionStatus, Version, WorkerStatus
 
 DIGEST = "0a" * 32

@@ -17,11 +17,11 @@ from tests.support.waiting import eventually
 from sixfold.bus import open_bus
 from sixfold.errors import SixfoldError
 from sixfold.process import Process
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.kubernetes import checks, leader
 from sixfold_functions.serverless.kubernetes.reports import CheckReport
-from sixfold_functions.serverless.release import requests
+from sixfold_functions.serverless.requests import requests
 
 
 async def test_a_command_warns_if_the_controller_has_another_version(

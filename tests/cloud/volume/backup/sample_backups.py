@@ -11,9 +11,9 @@ from tests.cloud.volume.in_process_cluster import InProcessVolume
 from tests.cloud.volume.sample_events import E1
 from tests.support.object_store import MemoryStore
 
-from sixfold import clock as clocks
 from sixfold.clock_guard import ClockGuard
-from sixfold_functions.shared import object_store
+from sixfold.machine import clock as clocks
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, snapshots, uploader
 from sixfold_functions.volume.backup.chain import BackupBatch

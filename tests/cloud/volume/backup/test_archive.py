@@ -25,9 +25,9 @@ from tests.support.object_store import MemoryStore
 
 from sixfold import errors
 from sixfold.files.lock import FileLock
-from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.shared import object_store
-from sixfold_functions.shared.object_store import ObjectInfo
+from sixfold_events.records.type_registry import TypeRegistry
+from sixfold_functions.shared.stores import object_store
+from sixfold_functions.shared.stores.object_store import ObjectInfo
 from sixfold_functions.volume.backup import archive, chain, object_format, restore
 
 IDLE_MS = START_MS + 600_000

@@ -27,17 +27,18 @@ from tests.support.object_store import MemoryStore
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.catalog import load_catalog
-from sixfold_functions.shared import object_store
+from sixfold.machine import clock as clocks
+from sixfold.machine import times
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import archive, chain, restore_plan, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.backup.archive import Archive
 from sixfold_functions.volume.backup.chain import BackupBatch, IdleMarker
 from sixfold_functions.volume.cli import nodes
-from sixfold_functions.volume.disk import OsDisk
+from sixfold_functions.volume.nodes.disk import OsDisk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.services.backup import run_backup
 from sixfold_functions.volume.storage import ancestor

@@ -26,13 +26,13 @@ from tests.support.object_store import MemoryStore
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold_functions.shared import object_store
+from sixfold.machine import clock as clocks
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import archive, restore, retention, snapshots, verify
 from sixfold_functions.volume.backup.object_format import ObjectDamagedError
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.client import Snapshot, SnapshotError, Snapshots
-from sixfold_functions.volume.node_client import CompactedError
+from sixfold_functions.volume.nodes.node_client import CompactedError
 from sixfold_functions.volume.protocol import placement
 
 CLOCK = clocks.SystemClock()

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.cloud.volume.backup.sample_backups import batches, build_archive, store_snapshot_at
 
-from sixfold_functions.shared.object_store import StoreError
 from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.stores.object_store import StoreError
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, object_cipher, verify
 from sixfold_functions.volume.backup.object_cipher import SEGMENT_BYTES

@@ -12,7 +12,7 @@ from tests.cloud.volume.sample_events import E1, E2
 from tests.support.object_store import MemoryStore
 
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.shared import object_store
+from sixfold_functions.shared.stores import object_store
 from sixfold_functions.volume.backup import archive, chain, object_format, verify
 from sixfold_functions.volume.backup.chain import BackupBatch, BackupObject, IdleMarker, Tail
 from sixfold_functions.volume.protocol.membership import INITIAL

@@ -11,7 +11,7 @@ import pytest
 from tests.support import naming, waiting
 from tests.support.records import create_topic, publish_numbers, read_records, values
 
-from sixfold import clock, errors
+from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import (
     EARLIEST,
@@ -25,8 +25,9 @@ from sixfold.bus.base import (
     Start,
     TopicPartition,
 )
-from sixfold.clock import SystemClock
 from sixfold.gateway.oldest_records import OldestRecordTimes
+from sixfold.machine import clock
+from sixfold.machine.clock import SystemClock
 
 STAMP_MS = 1_700_000_000_000
 

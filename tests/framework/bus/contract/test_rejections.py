@@ -8,8 +8,8 @@ import pytest
 from tests.support import naming, waiting
 from tests.support.records import create_topic, read_values
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusRejectedError, NewRecord, TopicPartition
+from sixfold.machine import clock as clocks
 
 
 def from_tomorrow(topic: str) -> NewRecord:

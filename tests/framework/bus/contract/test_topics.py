@@ -16,7 +16,6 @@ from tests.support.jumping_clock import JumpingClock
 from tests.support.records import create_topic, publish_numbers, read_records, read_values, values
 from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import partitioner, record_format
 from sixfold.bus.base import (
@@ -34,6 +33,7 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
+from sixfold.machine import clock as clocks
 
 DEADLINE_S = 45.0
 SOON_S = 20.0 * TIMEOUT_FACTOR

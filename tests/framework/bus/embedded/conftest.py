@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from tests.framework.bus.embedded.processes import Processes
 
-from sixfold import clock as clocks
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 
 @pytest.fixture

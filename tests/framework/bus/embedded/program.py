@@ -16,9 +16,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, NewRecord, TopicSpec
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 TOPIC = "numbers"
 PARTITIONS = 4

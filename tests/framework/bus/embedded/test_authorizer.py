@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from tests.framework.sample_events import Order
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
 from sixfold import errors, topics
 from sixfold.bus import embedded
 from sixfold.bus.acls import AccessList, Acl
@@ -20,7 +19,8 @@ from sixfold.bus.base import BusRejectedError, Cleanup, NewRecord, RecordTooLarg
 from sixfold.bus.embedded import Settings, authorizer, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.client.async_client import Client
-from sixfold_events.type_registry import TypeRegistry
+from sixfold.machine import clock as clocks
+from sixfold_events.records.type_registry import TypeRegistry
 
 CLOCK = clocks.SystemClock()
 OWN = TopicSpec(name="own.dlq", partitions=1, cleanup=Cleanup.COMPACT, record_bytes_max=2000)

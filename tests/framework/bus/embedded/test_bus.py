@@ -16,7 +16,6 @@ from tests.support.listener import Recorder
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import embedded
 from sixfold.bus.base import (
@@ -31,6 +30,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.embedded import Settings, integrity, protocol, storage
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 CLOCK = clocks.SystemClock()
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import structlog
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Channel, NewRecord, Record, TopicPartition, TopicSpec
 from sixfold.bus.embedded import Settings
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 CLOCK = clocks.SystemClock()
 REQUESTS = TopicPartition("t", 0)

@@ -21,7 +21,6 @@ from tests.support.records import read_records
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus import embedded
 from sixfold.bus.base import (
     Bus,
@@ -36,6 +35,7 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.embedded import consumer, integrity, protocol, record_batch, storage
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.machine import clock as clocks
 
 CLOCK = clocks.SystemClock()
 PARTITION = TopicPartition("t", 0)

@@ -18,7 +18,6 @@ import uvloop
 from tests.support import waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
 from sixfold.bus import embedded
 from sixfold.bus.assignment import Subscription
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
@@ -30,6 +29,7 @@ from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.server import Server
 from sixfold.clock_guard import ClockGuard
 from sixfold.files.lock import FileLock
+from sixfold.machine import clock as clocks
 from sixfold.topics import TICKS
 
 TOPIC = Subscription(frozenset({"t"}))

@@ -21,13 +21,13 @@ from tests.support.records import read_records
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.bus import embedded, reader
 from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, TopicPartition
 from sixfold.bus.embedded import connection, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.bus.embedded.client import TopicCache
 from sixfold.bus.embedded.group_consumer import GroupConsumer
+from sixfold.machine import clock as clocks
 
 CLOCK = clocks.SystemClock()
 KILLS = 2

@@ -17,12 +17,12 @@ from aiokafka.record.util import calc_crc32c
 from hypothesis import given, strategies
 from tests.support.examples import examples
 
-from sixfold import clock as clocks
 from sixfold.bus.base import UNREAD_HEADER, Record, TopicPartition
 from sixfold.bus.kafka.client import batch_reader, decompression
 from sixfold.bus.kafka.client.batch_reader import DamagedBatchError, FetchedRecords, UnreadableBatchError
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches, RecordBuffer
 from sixfold.bus.record_format import VARINTS
+from sixfold.machine import clock as clocks
 
 ORDERS = TopicPartition("orders", 0)
 TRANSACTIONAL, CONTROL = 0x10, 0x20

@@ -18,19 +18,18 @@ from tests.support.forwarder import forward
 from tests.support.records import create_topic, values
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
-from sixfold.bus.kafka import channel, positions
+from sixfold.bus.kafka import changelog, channel, positions
 from sixfold.bus.kafka.admin import TopicAdmin, to_kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
 from sixfold.bus.kafka.client import auth, settings
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches, RecordBuffer
 from sixfold.bus.kafka.client.settings import KafkaSettings
-from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import CommitCoordinator
+from sixfold.machine import clock as clocks
 
 
 def disconnect(side: channel.LeaderConnections) -> None:

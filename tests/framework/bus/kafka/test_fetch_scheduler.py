@@ -19,7 +19,7 @@ from sixfold.bus.kafka.client import fetch_scheduler
 from sixfold.bus.kafka.client.fetch_scheduler import FetchScheduler
 from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, FetchResponse, FetchResult
 from sixfold.testing import simulation
-from sixfold.worker.settings import WorkerSettings
+from sixfold.worker.control.settings import WorkerSettings
 
 INTERVAL_S = WorkerSettings.fetch_interval_s
 ROUND_TRIP_S = 0.002

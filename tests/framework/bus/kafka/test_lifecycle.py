@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, Record, TopicPartition
 from sixfold.bus.kafka import admin, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
@@ -22,6 +21,7 @@ from sixfold.bus.kafka.client import connection, sender
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener, _ThreadProxy
+from sixfold.machine import clock as clocks
 
 NEVER_S = 3600.0
 ORDERS = TopicPartition("orders", 0)

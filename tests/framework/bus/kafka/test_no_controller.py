@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from sixfold import clock as clocks
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import BusRejectedError, UnsupportedBrokerError
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client.settings import KafkaSettings
+from sixfold.machine import clock as clocks
 
 
 async def test_a_broker_without_a_controller_says_what_it_cannot_do(tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from tests.support.records import create_topic
 from sixfold.bus import changelog_topics, open_bus
 from sixfold.bus.base import NewRecord, TopicPartition
 from sixfold.bus.kafka.producer import KafkaProducer
-from sixfold.bus.kafka.state import readers
-from sixfold.clock import SystemClock
+from sixfold.bus.kafka.queries import readers
+from sixfold.machine.clock import SystemClock
 
 
 async def test_a_reader_sees_no_row_of_an_open_or_aborted_transaction(

@@ -27,7 +27,7 @@ from tests.project.release.stored.system import (
 from tests.support import brokers, programs
 from tests.support.waiting import CLOCK, eventually_sync
 
-from sixfold import clock as clocks
+from sixfold.machine import clock as clocks
 from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.shared.root_key import root_key

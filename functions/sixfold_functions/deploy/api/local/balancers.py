@@ -15,10 +15,11 @@ from sixfold.supervisor import control
 from sixfold_events.types.deploy import TrafficChangeRequested
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import Request
-from sixfold_functions.deploy.fleet import follow_copy
-from sixfold_functions.deploy.traffic import haproxy, service
+from sixfold_functions.deploy.balancers import haproxy
+from sixfold_functions.deploy.balancers.settings import Balancer
+from sixfold_functions.deploy.instances.fleet import follow_copy
+from sixfold_functions.deploy.traffic import service
 from sixfold_functions.deploy.traffic.balancer import publish
-from sixfold_functions.deploy.traffic.settings import Balancer
 from sixfold_functions.shared.aws.operation import Access, local_operation
 
 _POLL_S = 0.05

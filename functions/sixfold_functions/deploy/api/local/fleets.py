@@ -12,10 +12,11 @@ import uuid
 
 from sixfold.errors import UsageError
 from sixfold.files.lock import FileLock
-from sixfold_functions.deploy import catalog, fleet
+from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import Request
+from sixfold_functions.deploy.balancers.servers import NAME
 from sixfold_functions.deploy.entries import Fleet
-from sixfold_functions.deploy.traffic.servers import NAME
+from sixfold_functions.deploy.instances import fleet
 from sixfold_functions.iam import client as iam
 from sixfold_functions.shared.aws.operation import Access, local_operation
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.errors import UsageError
-from sixfold_functions.deploy import catalog, fleet, plan
+from sixfold_functions.deploy import catalog, plan
 from sixfold_functions.deploy.api import applications, configs, groups, tags
 from sixfold_functions.deploy.api.request import Request, to_members
 from sixfold_functions.deploy.entries import (
@@ -22,6 +22,7 @@ from sixfold_functions.deploy.entries import (
     Selection,
     TerminationOption,
 )
+from sixfold_functions.deploy.instances import fleet
 from sixfold_functions.shared.aws.operation import Access, local_operation
 
 

@@ -12,9 +12,10 @@ from typing import Annotated, Any
 import typer
 from rich.console import Group, RenderableType
 
-from sixfold import errors, times
+from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Markup, Result, command, styled, table
+from sixfold.machine import times
 from sixfold_functions.git.review.cli import remote
 from sixfold_functions.git.review.cli.protections import format_state
 from sixfold_functions.git.review.cli.remote import GatewayRejectedError, Json, Remote, UrlOption

@@ -20,9 +20,9 @@ import msgspec
 import typer
 
 from sixfold import errors
-from sixfold.auth import credentials
 from sixfold.cli import base, output
 from sixfold.files import system_file
+from sixfold.network import credentials
 from sixfold_functions.git import credential_helper
 from sixfold_functions.shared import role_variables
 
@@ -132,7 +132,10 @@ async def connect(ctx: typer.Context, url: str | None, repository: str | None) -
 
     `url` and `repository` are the command's options. The defaults come from the working copy and the data directory.
     """
-    from sixfold.gateway_client import Signature, open_client  # slow, and `--help` does not need it
+    from sixfold.network.gateway_client import (
+        Signature,  # slow, and `--help` does not need it
+        open_client,
+    )
 
     data_dir = base.get_settings(ctx).data_dir
     local_url = None

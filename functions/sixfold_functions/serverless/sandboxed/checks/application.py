@@ -5,20 +5,21 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from sixfold import encryption, errors, extras, topics, user_code
+from sixfold import encryption, errors, topics, user_code
 from sixfold.bus.acls import Acl
 from sixfold.bus.base import TopicSpec
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction, DuplicateFunctionError
 from sixfold.declaration.topology import Topology
 from sixfold.invocation.resources import open_resources
+from sixfold.machine import extras
 from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.topics import checks as topic_checks
-from sixfold.worker import settings, start_offsets, topic_monitor
+from sixfold.worker.control import settings, start_offsets, topic_monitor
 from sixfold.workflows import check as workflow_check
 from sixfold.workflows.functions import WorkflowFunction
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.serverless.model import Declaration
 from sixfold_functions.serverless.sandboxed import stored_functions
 from sixfold_functions.serverless.sandboxed.checks import continuity, events, tables

@@ -15,8 +15,8 @@ from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
 from sixfold.state.queries import CommittedRows
-from sixfold.worker import changes, identity_check, truncated_inputs
-from sixfold.worker.changes import format_count
+from sixfold.worker.takeover import changes, identity_check, truncated_inputs
+from sixfold.worker.takeover.changes import format_count
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
 from sixfold_functions.serverless.sandboxed.checks.protocol import Layout, Manifest, Report
 

@@ -19,8 +19,10 @@ from sixfold.released import StoredType
 from sixfold.schema_registry import IncompatibleError, registration, topic_schemas
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, field_rules, plain
-from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
+from sixfold_events import DecodeError, Event, EventDefinitionError
+from sixfold_events.formats import avro, compatibility, field_rules
+from sixfold_events.records import plain
+from sixfold_events.records.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.serverless import stored_types
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate

@@ -8,8 +8,9 @@ from typing import Any, cast
 
 from sixfold.declaration.functions import AnyFunction
 from sixfold.workflows.functions import WorkflowFunction
-from sixfold_events import Event, EventDefinitionError, avro, compatibility
-from sixfold_events.event import EventMeta
+from sixfold_events import Event, EventDefinitionError
+from sixfold_events.classes.event import EventMeta
+from sixfold_events.formats import avro, compatibility
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
 

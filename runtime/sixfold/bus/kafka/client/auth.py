@@ -15,13 +15,13 @@ from aiokafka import abc, conn
 from aiokafka import errors as kafka
 from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.kafka.client import aiokafka_internals, settings
 from sixfold.bus.kafka.client.connection import format_address, probe_broker
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import commands
 from sixfold.files import text_files
+from sixfold.machine import clock as clocks
 
 if TYPE_CHECKING:
     import httpx

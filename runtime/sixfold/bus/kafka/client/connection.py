@@ -20,8 +20,6 @@ from typing import Any
 from aiokafka import AIOKafkaClient, AIOKafkaConsumer, conn
 from aiokafka import errors as kafka
 
-from sixfold import clock as clocks
-from sixfold import platform
 from sixfold.bus.base import (
     BusError,
     BusRejectedError,
@@ -34,6 +32,8 @@ from sixfold.bus.kafka.client import aiokafka_internals, error_codes
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import tasks
 from sixfold.concurrency.tasks import shield
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 
 # Selects the bootstrap brokers that accept a connection at once.
 # aiokafka tries the brokers one after another, in any order. A broker on a failed machine can use up the whole timeout:

@@ -18,7 +18,6 @@ from aiokafka import conn
 from aiokafka import errors as kafka
 from aiokafka.protocol.metadata import MetadataRequest
 
-from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
 from sixfold.bus.kafka.client import aiokafka_internals, api_versions, auth, connection
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection, OnClose
@@ -26,6 +25,7 @@ from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
 from sixfold.concurrency.repeat_filter import RepeatFilter
+from sixfold.machine import clock as clocks
 
 RECONNECT_BACKOFF_S = 0.25
 """Wait after a failed connection while a client has none to any broker, and after a rejected login. `retry_backoff_ms`

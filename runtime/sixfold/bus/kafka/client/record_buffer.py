@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
-from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.bus.kafka.client import batch_reader
+from sixfold.machine import clock as clocks
 
 
 class FetchedBatches(NamedTuple):

@@ -11,8 +11,8 @@ import asyncio
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus.base import FatalBusError
+from sixfold.machine import clock as clocks
 
 GROWTH_FACTOR = 5
 """The default session then outlasts the time after which a blocked process is replaced (`worker/runner.py`)."""

@@ -12,8 +12,10 @@ import urllib.parse
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from sixfold import addresses, errors, kubernetes
+from sixfold import errors
 from sixfold.files import text_files
+from sixfold.machine import kubernetes
+from sixfold.network import addresses
 
 # Access to a secured cluster. Only this module reads it from the environment and the data directory.
 # Each setting is a variable `SIXFOLD_KAFKA_…`, or a key in `kafka.toml` in the data directory, which only its owner may

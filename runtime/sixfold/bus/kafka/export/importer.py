@@ -22,7 +22,6 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, changes, record_format
 from sixfold.bus.base import (
     BusError,
@@ -35,14 +34,14 @@ from sixfold.bus.base import (
     TopicSpec,
 )
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, offset_reset, offsets, positions
+from sixfold.bus.kafka import admin, changelog, offset_reset, offsets, positions
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client import connection, pacing
 from sixfold.bus.kafka.client.sender import Append, Sender
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.state import changelog
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 
 WRITERS = 8
 """Number of partitions that are written at the same time."""

@@ -12,10 +12,11 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from sixfold import platform
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import BusUnavailableError, TopicPartition
-from sixfold.bus.kafka.state import changelog, store
+from sixfold.bus.kafka import changelog
+from sixfold.bus.kafka.state import store
+from sixfold.machine import platform
 
 DIRECTORY = "lost"
 """Directory beside the replicas."""

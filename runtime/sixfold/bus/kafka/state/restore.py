@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import BusUnavailableError, Consumer, FatalBusError, Offsets, TopicPartition
-from sixfold.bus.kafka import leader_epochs, offsets, positions
+from sixfold.bus.kafka import changelog, leader_epochs, offsets, positions
 from sixfold.bus.kafka.client import aiokafka_internals, topic_versions
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.state import changelog, lost_rows, store
+from sixfold.bus.kafka.state import lost_rows, store
 from sixfold.bus.reader import read_to_end
+from sixfold.machine import clock as clocks
 
 BATCH_ROWS = 1000
 """Rows read, stored or deleted at once. Takes about ten milliseconds, during which no heartbeat is sent."""

@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 import lmdb
 import msgspec
 
-from sixfold import clock as clocks
-from sixfold import platform
 from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.state_file import StateFile
+from sixfold.machine import clock as clocks
+from sixfold.machine import platform
 
 # Rows of many replicas in one LMDB database, sorted by key.
 # LMDB's keys have at most 511 bytes. Longer keys with a common prefix share one entry, stored at this prefix, which

@@ -9,7 +9,6 @@ import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
     ROW_BYTES_MAX,
@@ -17,11 +16,12 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin
+from sixfold.bus.kafka import admin, changelog
 from sixfold.bus.kafka.client import connection, topic_versions
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.state import changelog, store
+from sixfold.bus.kafka.state import store
 from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
+from sixfold.machine import clock as clocks
 
 STEP_OFFSETS_MAX = 100_000
 """A takeover restores this many offsets together, which takes about a second."""

@@ -1,0 +1,1 @@
+"""Configures and controls HAProxy, and decides the state of each of its servers."""

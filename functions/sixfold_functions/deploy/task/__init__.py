@@ -1,0 +1,1 @@
+"""The code of the function `deploy.task`, which does the slow work of a deployment and reads its alarms."""

@@ -1,0 +1,1 @@
+"""Background work on repositories: repacks them, and prunes what nothing needs."""

@@ -1,0 +1,1 @@
+"""The data of code review: pull requests, comments, approval rules and commit statuses."""

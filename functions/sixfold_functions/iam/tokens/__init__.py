@@ -1,0 +1,1 @@
+"""Issues and verifies tokens: those of sessions, and those of OIDC providers."""

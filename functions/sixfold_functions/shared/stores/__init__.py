@@ -1,0 +1,1 @@
+"""Stores of files, and the archives that go into them."""

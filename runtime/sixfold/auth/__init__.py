@@ -1,1 +1,0 @@
-"""Credentials for the gateway, and signatures of requests."""

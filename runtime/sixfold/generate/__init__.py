@@ -1,0 +1,1 @@
+"""Writes files for the user: a new project, event classes, AsyncAPI, ACLs and Kubernetes objects."""

@@ -1,0 +1,1 @@
+"""How programs reach the gateway and other zones: addresses, credentials, signatures and TLS."""

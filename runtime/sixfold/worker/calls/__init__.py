@@ -1,0 +1,1 @@
+"""One call of a handler: where it runs, its hooks, and the limits on concurrency and rate."""

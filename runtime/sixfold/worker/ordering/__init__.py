@@ -1,0 +1,1 @@
+"""Decides which records must wait for which, by partition, key or row."""

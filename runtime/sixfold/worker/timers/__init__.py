@@ -1,0 +1,1 @@
+"""Fires the timers and schedules of a worker's partitions when they are due."""
