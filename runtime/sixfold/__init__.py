@@ -1,6 +1,18 @@
 """Sixfold: an event-driven function framework on Kafka.
 
-Each public name is imported at first use, so that small programs can import a single module such as `sixfold.network.sigv4`.
+These are the main packages. Those of a line import only those of the lines below it:
+
+    cli, gateway, dashboard   what people and other programs talk to
+    operations, testing       search, replay and repair; tests on simulated time
+    client, supervisor        publishes from your programs; runs the processes of `sixfold up`
+    workflows                 durable workflows, which are built from functions
+    worker                    the loop: fetch records, call the handler, commit
+    invocation, state         what a handler gets and does: its context, tables, windows and timers
+    declaration               what `@function` and its options mean
+    bus                       the log: Kafka, or SQLite on one machine
+
+docs/internals/framework.md has the whole tree. Each public name below is imported at first use, so that a small
+program can import a single module such as `sixfold.network.sigv4`.
 """
 
 from __future__ import annotations
