@@ -152,7 +152,7 @@ fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all togethe
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'
 	$(BIN)/python -m tests.models.fuzz $(TARGETS) --minutes $(MINUTES)
 
-docs: $(TEST_STAMP) ## Write docs/reference, functions/README.md and the record of the public API from the code
+docs: $(TEST_STAMP) ## Write the generated pages of docs/reference, functions/README.md and the record of the public API from the code
 	$(BIN)/python -m docs.reference
 	$(BIN)/python -m tests.project.release.public_api
 

@@ -1,4 +1,4 @@
-"""HTTP routes that release, roll back, describe and delete applications. docs/guides/releases.md has their bodies."""
+"""HTTP routes that release, roll back, describe and delete applications. docs/reference/releases.md has their bodies."""
 
 from __future__ import annotations
 
