@@ -373,33 +373,18 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
     """Asks the gateway for the status of each function, by name. Returns an empty dict if no gateway responds."""
     if not system.gateway_url:
         return {}
-    import http.client
+    import httpx  # slow, and `--help` does not need it
 
-    from sixfold.network import credentials, sigv4
+    from sixfold.network.gateway_client import OperatorSignature
     from sixfold.network.tls import trust
 
-    scheme, _, host = system.gateway_url.partition("://")
-    secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
-    headers = sigv4.build_auth_headers(
-        credentials.BOOTSTRAP.removesuffix(".token"),
-        secret,
-        sigv4.Request("GET", "/functions", "", [("host", host)]),
-        b"",
-        "sixfold",
-        "local",
-        clocks.SystemClock().now(),
-    )
-    connection = http.client.HTTPConnection(host, timeout=5)
-    if scheme == "https":
-        context = trust.create_context(system.gateway_url, data_dir)
-        connection = http.client.HTTPSConnection(host, timeout=5, context=context)
+    signature = OperatorSignature(data_dir)
+    context = trust.create_context(system.gateway_url, data_dir)
     try:
-        connection.request("GET", "/functions", headers=headers)
-        response = msgspec.json.decode(connection.getresponse().read(), type=_FunctionsResponse)
-    except OSError, http.client.HTTPException, msgspec.DecodeError:
+        reply = httpx.get(f"{system.gateway_url}/functions", auth=signature, verify=context, trust_env=False)
+        response = msgspec.json.decode(reply.content, type=_FunctionsResponse)
+    except httpx.HTTPError, msgspec.DecodeError:
         return {}
-    finally:
-        connection.close()
     return {function.name: function for function in response.functions}
 
 

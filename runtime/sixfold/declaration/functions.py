@@ -384,7 +384,7 @@ class Function[**P, R]:
     """Whether the declaration has no `delivery=`."""
     dedupe_s: float = DEDUPE_S
     """How long the id of a handled event is remembered, in seconds. The time that a duplicate waits in a backlog does not
-    count. Older ids are dropped earlier if more than 3 million newer events arrived in partitions of the same number.
+    count. Older ids are dropped earlier if more than 2 million newer events arrived in partitions of the same number.
     Each event takes about 20 bytes of memory."""
     on_decrypt_error: DecryptErrorPolicy = "error"
     """What happens to an event with an encrypted field that this process may not decrypt. `error`: it goes to the
