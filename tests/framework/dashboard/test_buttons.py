@@ -552,15 +552,20 @@ def test_stop_and_roll_back_returns_to_the_revision_that_it_names(cloud: Cloud, 
         eventually_sync(lambda: served.read_text() == f"{version}\n", "it is installed")
         return deployment_id
 
+    def finish(version: str, deployment_id: str) -> None:
+        (tmp_path / version).touch()
+        cloud.wait_for_status(deployment_id, "Succeeded")
+
     def click(deployment_id: str, good_id: str) -> None:
         good = cloud.loop.call(deployments.read_history, cloud.system.process).get(good_id)
         person.open("deployments")
         assert good.revision in person.click("Stop and roll back", deployment_id).partition("Last good revision")[2]
 
-    (tmp_path / "first").touch()
-    first, second = start("first"), start("second")
+    first = start("first")
+    finish("first", first)
+    second = start("second")
     click(second, first)
-    (tmp_path / "second").touch()
+    finish("second", second)
     third = start("third")
     assert NOTHING_DONE in person.confirm().text
     click(third, second)
