@@ -40,7 +40,7 @@ def event_type[T: type](
     The class itself is returned; it only gets the attribute `__event__`. A subclass needs its own declaration, which
     inherits `format`, and `key` with `rows`. `key` is
     the name of an attribute, not an alias. Raises EventDefinitionError for an invalid option, and for a class that the
-    format cannot store. docs/guides/models.md has the rules.
+    format cannot store. docs/reference/handlers.md#models has the rules.
     """
 
     def declare(cls: Any) -> Any:

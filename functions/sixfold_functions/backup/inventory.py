@@ -1,7 +1,7 @@
 """Which files of the data directory are backed up, and in which order. Does no I/O.
 
 Everything is backed up unless it is named here, so the files of other packages' services are included.
-docs/operations/backup.md gives the reason for each exception.
+docs/reference/system.md gives the reason for each exception.
 """
 
 from __future__ import annotations

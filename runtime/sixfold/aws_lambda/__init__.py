@@ -2,7 +2,7 @@
 
 `handler.py` converts a handler to an ordinary `Function`: it creates Lambda's event from records, and reads failed
 records from the response. Each handler runs in its own processes (`execution_environment.py`). `invoke.py` calls one
-with JSON. Lambda's API belongs to the services. docs/guides/aws-lambda.md describes what is supported.
+with JSON. Lambda's API belongs to the services. docs/reference/aws-lambda.md lists what is supported.
 """
 
 from __future__ import annotations

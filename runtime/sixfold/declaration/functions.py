@@ -275,7 +275,7 @@ DecryptErrorPolicy = Literal["error", "keep"]
 Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
 StartName = Literal["earliest", "latest"]
 Opener = Callable[..., Any]
-"""Opens a resource. It takes no argument, or the `Process`. See docs/guides/resources.md."""
+"""Opens a resource. It takes no argument, or the `Process`. See docs/reference/applications.md#openers."""
 Hook = Callable[[Any, Any], Any]
 """A generator function `hook(event, ctx)`, async or plain. The handler runs at its `yield`."""
 EventTypes = type[AnyEvent] | types.UnionType | Sequence[type[AnyEvent]]
@@ -768,8 +768,8 @@ def function[**P, R](
     - `on`: topics, patterns such as "orders.*" or `re.compile(…)`, or event types. The annotation of the handler's first
       parameter selects the decoding: `bytes`, `str`, JSON as `dict` or `list`, a model, or event types, which are also
       the default of `on`. With `None` or `Tombstone` in the annotation, the handler also gets deletions.
-    - `emits`: topics, patterns or event types. A returned value, or each item of a returned list, goes to the only
-      topic. Without a topic, the event types of the return annotation are added.
+    - `emits`: topics, patterns or event types. A returned value goes to the only topic; a list is one JSON array,
+      unless its items are events. Without a topic, the event types of the return annotation are added.
     - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others. A function
       with state must set it if the order of its input depends on another function, or if it uses `ttl_s` or named
       timers; see docs/guides/order-and-time.md. `TimeOrder(delay_s=5)` is "time" with another delay than one second.

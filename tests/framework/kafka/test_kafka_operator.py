@@ -50,7 +50,7 @@ OPERATOR = [
     ("group", "count.dlq-handled", "literal", ("Read",)),
     ("transactional-id", "sixfold:count.dlq-handled:", "prefixed", ("Write",)),
 ]
-"""The permissions in docs/operations/pause.md."""
+"""The permissions in docs/reference/repair.md."""
 
 
 def allow(broker: secured.SecuredBroker, user: str, grants: Iterable[tuple[str, str, str, Iterable[str]]]) -> None:

@@ -87,8 +87,8 @@ def check_function(function: AnyFunction, *, force: bool = False) -> None:
     importing.check_function(function)
     if function.has_inbox or function.reads or function.background:
         raise errors.UsageError(
-            f"{function.name} has resources or reads=, which a replay would use again, with other results; correct its rows "
-            "with `sixfold tables import`"
+            f"{function.name} has an inbox, an outbox or reads=, which a replay would use again, with other results; "
+            "correct its rows with `sixfold tables import`"
         )
     if function.resources and not force:
         raise errors.UsageError(
