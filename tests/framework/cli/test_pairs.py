@@ -237,7 +237,7 @@ def test_a_rewind_builds_state_again_and_says_that_an_inbox_skips_events(shop: S
 
 @checks({"tables repair": "A function with resources is rejected"})
 def test_a_repair_does_not_use_a_database_or_run_a_step(shop: Shop) -> None:
-    for name, reason in (("book", "has resources"), ("relay", "has resources"), ("fulfil", "workflow")):
+    for name, reason in (("book", "has an inbox"), ("relay", "an outbox"), ("fulfil", "workflow")):
         assert reason in shop.call(*shop.app, "tables", "repair", name, "unread", "--allow-side-effects", code=2)
 
 
