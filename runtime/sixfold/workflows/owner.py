@@ -46,7 +46,7 @@ _REJECTIONS = (outcomes.ConflictError, failures.UndeliverableError)
 
 
 class Owner:
-    """Implements `worker.extension.Extension` for one workflow."""
+    """Implements `worker.processing.extension.Extension` for one workflow."""
 
     def __init__(self, workflow: AnyWorkflow, parts: WorkerParts) -> None:
         self._workflow = workflow

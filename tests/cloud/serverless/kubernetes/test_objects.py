@@ -179,9 +179,9 @@ def test_the_wait_for_another_pod_is_not_a_stall_of_the_canary() -> None:
 @pytest.mark.parametrize(
     ("extra", "modules"),
     [
-        (None, "kubernetes.pod release.checking"),
-        ("kubernetes", "kubernetes.controller panels manifests release.settings isolation.permissions canary.watch"),
-        ("gateway", "cli manifests release.settings isolation.permissions health"),
+        (None, "kubernetes.pod requests.checking"),
+        ("kubernetes", "kubernetes.controller panels manifests requests.settings isolation.permissions canary.watch"),
+        ("gateway", "cli manifests requests.settings isolation.permissions health"),
     ],
     ids=["pod", "controller", "commands"],
 )
