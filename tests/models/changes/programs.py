@@ -50,6 +50,10 @@ class Version:
         return self.row_type is not None or self.window_s is not None
 
     @property
+    def state_names(self) -> set[str]:
+        return {name for name, setting in (("totals", self.row_type), ("sums", self.window_s)) if setting is not None}
+
+    @property
     def is_valid(self) -> bool:
         is_unordered = self.ordering == "none"
         contradictions = (
@@ -71,6 +75,7 @@ def may_conflict(earlier: list[Version], version: Version) -> bool:
             old.key_by != version.key_by and version.has_tables,
             None not in row_types and old.row_type != version.row_type and row_types not in WIDENED_ROW_TYPES,
             len({old.window_s, version.window_s} - {None}) == 2,
+            old.has_tables and version.has_tables and old.state_names.isdisjoint(version.state_names),  # as a rename
             set(old.topics).isdisjoint(version.topics),
             version.key_by is not None and not set(old.topics) <= set(version.topics),
         ]
