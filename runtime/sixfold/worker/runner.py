@@ -543,7 +543,7 @@ class FunctionRunner:
         self._on_state = on_state
         self._restart_s = restart_s
         self._has_journal = has_journal
-        self._expiry_check = OffsetExpiryCheck(function, process)
+        self._expiry_check = OffsetExpiryCheck(function, process, self._bus_clock)
         self.background: Background | None = None
         if function.background is not None:
             self.background = function.background(function, process, self._bus_clock)

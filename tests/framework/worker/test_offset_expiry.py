@@ -7,6 +7,7 @@ from tests.framework.worker.test_lost_input import Shop
 from tests.support import brokers, buses, naming
 
 from sixfold.bus.base import Bus
+from sixfold.bus.kafka.bus import KafkaBus
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)]
 
@@ -26,6 +27,25 @@ async def test_a_function_that_has_lost_offsets_stops_until_the_printed_command_
     await shop.run_printed_command(message, bus_location.url)
     await shop.publish_and_handle(2)
     assert shop.handled == expected
+
+
+async def test_offsets_of_a_transaction_that_are_not_readable_yet_are_not_lost(
+    bus: Bus, bus_location: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = Shop(bus, names, bus_location.data_dir)
+    await shop.create_topic()
+    await shop.publish_and_handle(1)
+    read_committed = KafkaBus.committed
+    early_responses = [{}] * 5
+
+    async def read_before_markers(self, group):
+        if group == shop.function.name and early_responses:
+            return early_responses.pop()
+        return await read_committed(self, group)
+
+    monkeypatch.setattr(KafkaBus, "committed", read_before_markers)
+    await shop.publish_and_handle(2)
+    assert shop.handled == [1, 2]
 
 
 async def test_a_topic_that_was_created_again_has_no_offsets_to_lose(

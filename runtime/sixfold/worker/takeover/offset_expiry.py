@@ -19,10 +19,15 @@ from sixfold.bus import TopicPartition, has_changelogs, is_same_log
 from sixfold.bus.base import PositionError
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
+from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.state import journal
 from sixfold.topics import TICKS
 from sixfold.worker.fetching import lost_input
+
+MARKERS_S_MAX = 5.0
+"""How long offsets may be missing. Kafka acknowledges a transaction before the marker that makes its offsets readable."""
+POLL_INTERVAL_S = 0.1
 
 _LINE = re.compile(r"^(.+):([0-9]{1,9})\n", re.MULTILINE)
 _ID_LINE = re.compile(r"^(\S+) (\S+) id\n", re.MULTILINE)
@@ -31,9 +36,10 @@ _ID_LINE = re.compile(r"^(\S+) (\S+) id\n", re.MULTILINE)
 class OffsetExpiryCheck:
     """The check for one function. It does nothing on the embedded log, or if tables store the function's position."""
 
-    def __init__(self, function: AnyFunction, process: Process) -> None:
+    def __init__(self, function: AnyFunction, process: Process, bus_clock: clocks.Clock) -> None:
         self._function = function
         self._process = process
+        self._bus_clock = bus_clock
         self._noted: set[TopicPartition] = set()
 
     def note_commits(self, partitions: Set[TopicPartition]) -> None:
@@ -70,14 +76,24 @@ class OffsetExpiryCheck:
         counts = await bus.count_partitions(topics) if missing else {}
         existing = [tp for tp in missing if tp.partition < counts.get(tp.topic, 0)]
         ranges = await bus.written_offsets(existing) if existing else {}
-        if lost := [partition for partition in existing if ranges[partition].end]:
+        written = {partition for partition in existing if ranges[partition].end}
+        if lost := await self._wait_for_offsets(written):
             self._report(lost)
         if missing or log_ids != noted_ids:
-            self._noted.difference_update(missing)
+            self._noted.difference_update(set(missing) - written, lost)
             id_lines = "".join(f"{topic} {log_id} id\n" for topic, log_id in log_ids.items())
             with contextlib.suppress(OSError, private_files.PrivateFileError):
                 private_files.make_directory(path.parent)
                 private_files.replace(path, (id_lines + _format_lines(self._noted)).encode())
+
+    async def _wait_for_offsets(self, partitions: set[TopicPartition]) -> set[TopicPartition]:
+        """Returns those of `partitions` that still have no committed offset after `MARKERS_S_MAX`."""
+        bus = self._process.require_bus()
+        deadline_s = self._bus_clock.monotonic() + MARKERS_S_MAX
+        while partitions and self._bus_clock.monotonic() < deadline_s:
+            await self._bus_clock.sleep(POLL_INTERVAL_S)
+            partitions = partitions.difference(await bus.committed(self._function.name))
+        return partitions
 
     def _report(self, lost: Iterable[TopicPartition]) -> None:
         function = self._function
