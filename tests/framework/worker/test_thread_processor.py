@@ -62,6 +62,27 @@ async def test_a_backlog_needs_few_visits_of_the_thread_and_of_the_event_loop() 
     assert call.call_count < 5
 
 
+async def test_a_short_run_does_not_shorten_the_runs_after_it() -> None:
+    @function(name="count", on="numbers")
+    def count(value: dict[str, Any]) -> None: ...
+
+    limits = dataclasses.replace(LIMITS, time_slice_s=HANG_TIMEOUT_S)
+    async with Harness(count, clock=ManualClock(), limits=limits) as harness:
+
+        async def count_visits(record_count: int) -> int:
+            with mock.patch.object(
+                HandlerExecutor, "submit", autospec=True, side_effect=HandlerExecutor.submit
+            ) as submit:
+                await harness.publish_records(*[NewRecord("numbers", b"{}", b"ada")] * record_count)
+                await harness.until_idle()
+            return submit.call_count
+
+        await count_visits(500)
+        first_count = await count_visits(50)
+        assert await count_visits(1) == 1
+        assert await count_visits(50) == first_count < 5
+
+
 async def test_the_rows_of_finished_runs_are_freed_without_the_garbage_collector(
     bus_location: BusLocation, names: Names
 ) -> None:

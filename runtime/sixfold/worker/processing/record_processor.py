@@ -99,10 +99,13 @@ class RecordProcessor(Processor):
         """Handles the records of `queue` in order, until it is empty, must wait, or has used up its time slice."""
         deadline_s = self._monotonic() + self._settings.time_slice_s
         time_slice = TimeSlice(deadline_s, 1 if exclusive else self._settings.time_slice_records)
+        first_run = queue.runs[0] if queue.runs else None
         while queue.runs and time_slice.records_left:
             if queue.starts_with_suspect and not exclusive:
                 return  # it may have crashed the previous process, so it must run alone
             run = queue.runs[0]
+            if run is not first_run and len(run.records) > time_slice.records_left:
+                return  # the next slice takes it whole; otherwise each later slice would also begin with a rest
             if not run.decoded and not exclusive:
                 self.read_ahead.read(run, time_slice.records_left)
             if count := self._count_ordinary(run, time_slice.records_left):

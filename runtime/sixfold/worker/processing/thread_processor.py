@@ -65,12 +65,15 @@ class ThreadProcessor(RecordProcessor):
     async def _attempt_ordinary(self, slot: WorkerSlot, queue: RecordQueue, count: int, time_slice: TimeSlice) -> None:
         events = [event for event, _, _ in queue.runs[0].decoded[:count]]
         before_deletion = list(itertools.takewhile(functools.partial(operator.is_not, DELETION), events))
+        count_max = self._run_records_max
         started_count = 0
         if len([event for event in before_deletion if type(event) is not Skip]) > 1:
             started_count = await self._attempt_in_thread(slot, queue, len(before_deletion), time_slice)
         if not started_count:
             await super()._attempt_ordinary(slot, queue, count, time_slice)
-        self._run_records_max = 2 * (started_count or count)
+        # Each run waits for the thread, so only one that the thread has not finished shows that runs are too long.
+        is_cut = 0 < started_count < count
+        self._run_records_max = 2 * started_count if is_cut else max(count_max, 2 * count)
 
     def _select_calls(self, partition: Partition, attempts: Iterator[Attempt]) -> Iterator[Attempt]:
         """Returns those that the thread may call in a row. It asks for the next one after each call."""
