@@ -20,7 +20,7 @@ from sixfold.machine import clock as clocks
 from sixfold.row_codec import RowValueError
 from sixfold.state import windows
 from sixfold.state.ownership import list_possible_keys, to_key_text
-from sixfold.state.table import Table
+from sixfold.state.table import OutsideCaller, Table
 from sixfold_events import Event
 from sixfold_events.classes import models
 from sixfold_events.classes.event import KeyValue
@@ -189,7 +189,7 @@ class _Query:
 
     def _open(self, partition: int) -> Table[Any]:
         now_ms = clocks.now_ms(self._clock)
-        return Table(self._info.name, partition, self._reader, self._info.value_type, now_ms)
+        return Table(self._info.name, partition, self._reader, self._info.value_type, OutsideCaller(now_ms))
 
     def _to_text(self, key: object) -> str:
         try:

@@ -507,7 +507,7 @@ def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], 
 
 async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]:
     """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
-    table = table.reopen(get_value_type(spec), owner=None)
+    table = table.reopen(get_value_type(spec))
     if isinstance(spec, Sliding):
         values = [_TimedValue(*pair) for pair in await table.get(_VALUES + key, [])]
         return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
@@ -523,7 +523,7 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
 
     Without `spec`, aggregates have the types of MessagePack, and sliding windows raise UsageError.
     """
-    sliding_rows = await table.reopen(Any, owner=None).scan(_VALUES + prefix, limit=limit)
+    sliding_rows = await table.reopen(Any).scan(_VALUES + prefix, limit=limit)
     if sliding_rows:
         if spec is None:
             raise errors.UsageError(
@@ -532,7 +532,7 @@ async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: in
             )
         keys = [row.removeprefix(_VALUES) for row, _ in sliding_rows]
         return [window for key in keys for window in await list_open(spec, table, key)]
-    aggregates = table.reopen(Any if spec is None else spec.aggregate_type, owner=None)
+    aggregates = table.reopen(Any if spec is None else spec.aggregate_type)
     open_windows: list[OpenWindow] = []
     after = None
     while page := await aggregates.scan(_WINDOW + prefix, after=after, limit=limit):

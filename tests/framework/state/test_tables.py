@@ -28,7 +28,7 @@ from sixfold.row_codec import RowTypeError, RowValueError, get_codec
 from sixfold.state import expiry, rows
 from sixfold.state.ownership import Owner, Ownership, RowKeyError
 from sixfold.state.row_cache import Tables
-from sixfold.state.table import Table
+from sixfold.state.table import OutsideCaller, Table
 from sixfold.testing import Harness, ManualClock
 from sixfold_events.records import cloudevents
 
@@ -168,7 +168,7 @@ async def test_a_stored_row_of_another_type_is_an_error() -> None:
     table: Table[Any] = Table("t", 0, StoredRows())
     table.put("k", "text")
     with pytest.raises(RowTypeError, match="table 't', row 'k': the stored value does not have the type Note"):
-        await table.reopen(Note, None).get("k")
+        await table.reopen(Note).get("k")
 
 
 async def test_handlers_and_the_harness_get_the_declared_type() -> None:
@@ -207,7 +207,7 @@ class Model:
         return [(key, value) for key, (value, expires_ms) in sorted(self.rows.items()) if self.time_ms < expires_ms]
 
     def open(self) -> Table[int]:
-        return Table("t", 0, self.tables, int, self.time_ms)
+        return Table("t", 0, self.tables, int, OutsideCaller(self.time_ms))
 
     def write(self, table: Table[int]) -> None:
         key = self.rng.choice(KEYS)
@@ -224,7 +224,7 @@ class Model:
         """Writes an expired row again, as a handler would that started long ago."""
         for key, (value, expires_ms) in self.rows.items():
             if expires_ms <= self.time_ms and self.rng.random() < 0.3:
-                table: Table[int] = Table("t", 0, self.tables, int, int(expires_ms) - 1000)
+                table: Table[int] = Table("t", 0, self.tables, int, OutsideCaller(int(expires_ms) - 1000))
                 table.put(key, value, ttl_s=1)
                 self.stage(table)
 
@@ -334,6 +334,23 @@ async def test_expired_rows_are_deleted_without_an_event() -> None:
         assert list(await harness.table_rows(remember, "recent")) == [b"7"]
 
 
+async def test_no_row_expires_between_two_reads_of_a_call() -> None:
+    clock = ManualClock()
+    reads = []
+
+    @function(on=Sale, tables={"recent": int}, ordering="partition", timeout_s=1000)
+    async def read_twice(sale: Sale, ctx: Context) -> None:
+        ctx.table("recent").put(sale.shop, sale.cents, ttl_s=100)
+        for _ in range(2):
+            reads.append(await ctx.table("recent").get(sale.shop))
+            clock.advance(101)
+
+    async with Harness(read_twice, clock=clock) as harness:
+        await harness.publish(Sale(shop="a", cents=5))
+        await harness.until_idle()
+    assert reads == [5, 5]
+
+
 async def test_with_time_order_rows_expire_by_origin() -> None:
     """Each event waits longer than a row lives. Deleting by the clock would remove the row that the next one needs."""
 
@@ -357,10 +374,11 @@ async def test_with_time_order_rows_expire_by_origin() -> None:
 
 
 async def test_an_event_gets_only_the_rows_of_its_key() -> None:
-    shared: Table[int] = Table("t", 0, StoredRows(), int)
+    caller = OutsideCaller()
+    table: Table[int] = Table("t", 0, StoredRows(), int, caller)
     for key in KEYS:
-        shared.put(key, 1)
-    table = shared.reopen(int, Owner(Record("sales", 0, 0, 0, b"a", b"", []), None, Ownership()))
+        table.put(key, 1)
+    caller.owner = Owner(Record("sales", 0, 0, 0, b"a", b"", []), None, Ownership())
     assert [key for key, _ in await table.scan("a")] == ["a", "a/", "a/1", "a/2", "a/é"]
     assert [key for key, _ in await table.scan("a", after="a", limit=2)] == ["a/", "a/1"]
     for key in ("", "ab", "b", "b/a"):

@@ -104,9 +104,8 @@ class KeyByProcessor(RecordProcessor):
     async def _read_partitioning(self, record: Record) -> tuple[int, str]:
         """Returns what a lower partition has stored about the topic. An added partition has stored nothing itself."""
         table_reader = CommittedRows(self._process.require_bus(), self._function.name)
-        now_ms = clocks.now_ms(self._process.clock)
         for partition in range(record.partition):
-            table: Table[Any] = Table(GROUPS_TABLE, partition, table_reader, tuple[int, str], now_ms)
+            table: Table[Any] = Table(GROUPS_TABLE, partition, table_reader, tuple[int, str])
             try:
                 stored: tuple[int, str] | None = await table.get(record.topic)
             except BusUnavailableError as error:
