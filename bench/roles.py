@@ -16,7 +16,7 @@ from bench import load
 from sixfold import Context, function
 from sixfold.bus import Bus, open_bus
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 BATCH = 500
@@ -56,7 +56,7 @@ async def consume(bus: Bus, directory: Path, count: int) -> dict[str, float]:
     """A worker runs a no-op function over `count` readings that lie there; done when all offsets are committed."""
     process = Process(name="bench", data_dir=directory, registry=TypeRegistry([load.Reading]), bus=bus)
     start_s = time.perf_counter()
-    worker = asyncio.create_task(runner.run_functions(process, [load.noop], stopping=process.stopping))
+    worker = asyncio.create_task(lifecycle.run_functions(process, [load.noop], stopping=process.stopping))
     while await count_committed(bus) < count:  # noqa: ASYNC110 (the judge looks from outside; nothing signals it)
         await asyncio.sleep(0.02)
     elapsed = time.perf_counter() - start_s
@@ -79,7 +79,7 @@ async def handle(bus: Bus, directory: Path, count: int) -> dict[str, float]:
                 done.set()
 
     process = Process(name="bench", data_dir=directory, registry=TypeRegistry([load.Reading]), bus=bus)
-    worker = asyncio.create_task(runner.run_functions(process, [note], stopping=process.stopping))
+    worker = asyncio.create_task(lifecycle.run_functions(process, [note], stopping=process.stopping))
     await done.wait()
     process.stopping.set()
     await worker

@@ -33,7 +33,7 @@ from bench.workflows.load import list_descendants
 from sixfold import Event
 from sixfold.bus import Bus, TopicPartition, open_bus, reader
 from sixfold.declaration import key_by
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 COUNTS = {"pairs": 2_000, "windows": 6_919, "joins": 1_000, "backfill": 5_000_000}
@@ -59,7 +59,7 @@ class Case:
 
     async def measure_live(self, faults_s: float) -> dict[str, Any]:
         """Publishes to running functions. With `faults_s`, kills and rebalances them for this long meanwhile."""
-        await runner.create_topics(self._bus, self._functions)
+        await lifecycle.create_topics(self._bus, self._functions)
         async with self._run_functions("first") as pid:
             await self._wait_for_start()
             publishing = asyncio.create_task(self._publish(faults_s))
@@ -73,7 +73,7 @@ class Case:
 
     async def measure_backfill(self) -> dict[str, Any]:
         """Publishes history, then starts the functions. Reports the highest peak memory of their processes."""
-        await runner.create_topics(self._bus, self._functions)
+        await lifecycle.create_topics(self._bus, self._functions)
         await self._publish(0)
         started_s = time.monotonic()
         async with self._run_functions("first") as pid:

@@ -20,7 +20,7 @@ from sixfold.bus import Bus, open_bus
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.telemetry import logs
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 
 BURN_S = 0.005
 WAIT_S = 0.01
@@ -220,7 +220,7 @@ async def run(bus: Bus, job: Job, functions: Sequence[AnyFunction]) -> None:
     """Run `functions` until killed."""
     process = Process(name="bench", data_dir=Path(job.data_dir), registry=REGISTRY, bus=bus, member=job.member)
     process.replace = lambda reason: process.stopping.set()  # as under a supervisor: attempts are written down
-    await runner.run_functions(process, functions, stopping=process.stopping)
+    await lifecycle.run_functions(process, functions, stopping=process.stopping)
 
 
 async def publish(bus: Bus, job: Job) -> None:

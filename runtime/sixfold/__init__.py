@@ -11,6 +11,9 @@ These are the main packages. Those of a line import only those of the lines belo
     declaration               what `@function` and its options mean
     bus                       the log: Kafka, or SQLite on one machine
 
+Of the loose modules, `user_code.py` imports the user's code, `catalog.py` lists the functions and event types, and
+`outcomes.py` decides whether a record is skipped or becomes a dead letter without a call of its handler.
+
 docs/internals/framework.md has the whole tree. Each public name below is imported at first use, so that a small
 program can import a single module such as `sixfold.network.sigv4`.
 """

@@ -17,7 +17,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.machine.clock import Clock, SystemClock
 from sixfold.process import Process
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records import cloudevents
 
 
@@ -143,9 +143,9 @@ def _create_running_clock(start_s: float) -> Clock:
 @contextlib.asynccontextmanager
 async def run_second_worker(
     harness: Harness, tested_function: AnyFunction, bus: Any = None, clock: Clock | None = None, **options: Any
-) -> AsyncIterator[runner.FunctionRunner]:
+) -> AsyncIterator[lifecycle.FunctionRunner]:
     """Run `tested_function` in another process, on the bus of the harness or on `bus`."""
-    await runner.create_topics(harness.bus, [tested_function])
+    await lifecycle.create_topics(harness.bus, [tested_function])
     process = Process(
         name="beside",
         data_dir=harness.data_dir,
@@ -155,7 +155,7 @@ async def run_second_worker(
     )
     if simulation.get_loop() is not None:
         options.setdefault("bus_clock", simulation.VirtualClock())
-    run = runner.FunctionRunner(tested_function, process, **{"settings": LIMITS, **options})
+    run = lifecycle.FunctionRunner(tested_function, process, **{"settings": LIMITS, **options})
     task = asyncio.create_task(run.run(process.stopping))
     try:
         yield run

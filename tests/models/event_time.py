@@ -34,7 +34,7 @@ from sixfold.machine.clock import BootTime
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.testing.faults import InjectedCrashError
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import WorkerSettings
 
 TICK_S = 0.02
@@ -150,7 +150,7 @@ class Cluster:
         self._application = Application(self._options, prefix, self._start_ms, self._rng)
         self._topology = Topology(self._application.functions)
         self._buses: list[UnreliableBus] = []
-        self._runners: list[runner.FunctionRunner] = []
+        self._runners: list[lifecycle.FunctionRunner] = []
         self._stop_events: list[asyncio.Event] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._settings = WorkerSettings(
@@ -165,7 +165,7 @@ class Cluster:
     async def check(self, within_s: float) -> object:
         """Raises AssertionError unless the workers reach the expected results within `within_s` after the history."""
         specs = [TopicSpec(name=self._prefix + topic, partitions=self._options.partitions) for topic in TOPICS]
-        await runner.create_topics(self._bus, self._application.functions, specs)
+        await lifecycle.create_topics(self._bus, self._application.functions, specs)
         try:
             await self._run_history()
             await self._wait_for_results(within_s)
@@ -216,7 +216,7 @@ class Cluster:
             bus=cast("Bus", bus),
             topology=self._topology,
         )
-        function_runner = runner.FunctionRunner(
+        function_runner = lifecycle.FunctionRunner(
             function, process, settings=self._settings, rng=self._rng, bus_clock=clock, restart_s=0.0
         )
         self._buses.append(bus)
@@ -315,7 +315,7 @@ async def check(seed: int, bus: str) -> object:
             await names.delete_all(location)
 
 
-async def _run(function_runner: runner.FunctionRunner, process: Process) -> None:
+async def _run(function_runner: lifecycle.FunctionRunner, process: Process) -> None:
     try:
         await function_runner.run(process.stopping)
     finally:

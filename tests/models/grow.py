@@ -44,7 +44,7 @@ from sixfold.publisher import create_record
 from sixfold.state import queries, rows, timers, windows
 from sixfold.testing import Faults, simulation
 from sixfold.testing.faults import Chaos
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import pause
 from sixfold.worker.control.settings import WorkerSettings
 from sixfold_events.records.type_registry import TypeRegistry
@@ -155,7 +155,7 @@ class Growth:
         self._input_partitions = OLD_PARTITIONS
         self._windows = [self._declare_windows()] if self.options.windows else []
         self._payments: list[Payment] = []
-        self._runners: list[runner.FunctionRunner] = []
+        self._runners: list[lifecycle.FunctionRunner] = []
 
     def _declare_windows(self) -> Spec:
         def to_result(window: ClosedWindow) -> Any:
@@ -241,9 +241,9 @@ class Growth:
         faults = Faults(seed=self._seed, crash_before_commit=0.02, crash_after_commit=0.02, crash_after_outputs=0.02)
         chaos = Chaos(faults, self._bus, self._clock)
         process = self._create_process(declared, chaos.bus)
-        await runner.create_topics(self._bus, [declared])
+        await lifecycle.create_topics(self._bus, [declared])
         self._runners = [
-            runner.FunctionRunner(
+            lifecycle.FunctionRunner(
                 member, process, settings=SETTINGS, rng=random.Random(0), bus_clock=self._bus_clock, restart_s=0
             )
             for member in process.topology.functions.values()

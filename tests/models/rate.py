@@ -26,7 +26,7 @@ from sixfold.declaration import rates
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.testing import simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.calls import rate_schedule
 from sixfold.worker.control.settings import DEFAULT
 from sixfold_events.records.type_registry import TypeRegistry
@@ -118,7 +118,7 @@ class SlowBus(WrappedBus):
 
 class Member(NamedTuple):
     bus: SlowBus
-    run: runner.FunctionRunner
+    run: lifecycle.FunctionRunner
     stopping: asyncio.Event
     task: asyncio.Task[None]
 
@@ -155,7 +155,7 @@ class Run:
         process = Process(
             name="model", data_dir=self._data_dir, registry=TypeRegistry([Job]), clock=clock, bus=cast("Bus", bus)
         )
-        run = runner.FunctionRunner(self._function, process, settings=SETTINGS, rng=self._rng, bus_clock=clock)
+        run = lifecycle.FunctionRunner(self._function, process, settings=SETTINGS, rng=self._rng, bus_clock=clock)
         self._members.append(Member(bus, run, process.stopping, asyncio.create_task(run.run(process.stopping))))
 
     async def _remove(self, member: Member, *, kills: bool = False) -> None:
@@ -175,7 +175,7 @@ class Run:
         """Takes random steps."""
         rng = self._rng
         interval_s = self._program.rate.interval_s
-        await runner.create_topics(self._bus, [self._function], [TopicSpec(name="jobs", partitions=PARTITIONS)])
+        await lifecycle.create_topics(self._bus, [self._function], [TopicSpec(name="jobs", partitions=PARTITIONS)])
         for _ in range(16):
             step = rng.choice(["join", "join", "work", "work", "work", "stop", "kill", "stall", "fail"])
             if step == "work":

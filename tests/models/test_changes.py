@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-from sixfold.worker.takeover import progress
+from sixfold.worker.takeover import progress_conversion
 
 FIRST_FAILURES = {
     "frontier-not-converted": 7,
@@ -31,6 +31,6 @@ def test_a_planted_fault_is_found(mutation: str) -> None:
 
 
 def test_handled_events_that_cannot_be_listed_stop_the_function(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "LIST_CHARS_MAX", 0)
+    monkeypatch.setattr(progress_conversion, "LIST_CHARS_MAX", 0)
     with pytest.raises(AssertionError, match=r"harmless change was rejected: .* until it has caught up"):
         runner.simulate("changes", FIRST_FAILURES["frontier-not-converted"])

@@ -40,8 +40,8 @@ from sixfold.state import timers
 from sixfold.telemetry.outcome_counts import OutcomeCounts
 from sixfold.testing import LIMITS, Faults, Harness, faults
 from sixfold.worker.control.settings import WorkerSettings
+from sixfold.worker.lifecycle import FunctionRunner
 from sixfold.worker.processing import key_limits
-from sixfold.worker.runner import FunctionRunner
 
 TIMEOUT_S = 3.0
 """Of a handler on virtual time. Longer than the delays of a whole batch."""

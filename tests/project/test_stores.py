@@ -14,7 +14,7 @@ from tests.project.test_structure import ROOT
 
 from sixfold.bus import TopicSpec
 from sixfold.catalog import load_catalog
-from sixfold.operations import stores
+from sixfold.operations import storage_usage
 from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.mysql.rows import progress
 from sixfold_functions.volume import topics as volume_topics
@@ -26,7 +26,7 @@ FILE_NAME = re.compile(r".*\.(json|lock|toml|log|pem|pub|txt)|restoring|deploy/s
 def list_undeclared(data_dir: Path, *specs: TopicSpec) -> list[str]:
     catalog = load_catalog()
     topics = {spec.name: spec for spec in (*catalog.topics, *specs)}
-    return [usage.name for usage in stores.measure(data_dir, catalog, topics, {}) if not usage.is_declared]
+    return [usage.name for usage in storage_usage.measure(data_dir, catalog, topics, {}) if not usage.is_declared]
 
 
 def iter_data_paths(source: Path, module_name: str) -> Iterator[str]:

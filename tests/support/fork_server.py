@@ -22,7 +22,7 @@ from sixfold.cli import main
 from sixfold.supervisor import forkserver, spawn
 
 REQUEST_BYTES_MAX = 1 << 18
-MODULES = ("sixfold.cli.run", "sixfold.cli.system", "sixfold.worker.runner", "uvloop", *spawn.GATEWAY)
+MODULES = ("sixfold.cli.run", "sixfold.cli.system", "sixfold.worker.lifecycle", "uvloop", *spawn.GATEWAY)
 
 
 class Request(NamedTuple):

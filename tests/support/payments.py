@@ -17,7 +17,7 @@ from tests.support import waiting
 
 from sixfold.bus import Bus, NewRecord, TopicPartition, TopicSpec, open_bus
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 SOURCE = """
@@ -85,7 +85,7 @@ class Payments:
         """Runs the function. The task ends within the block only if the function stops with an error."""
         async with self.open_bus() as bus:
             process = Process(name="test", data_dir=self.directory, registry=TypeRegistry([self.app.Pay]), bus=bus)
-            task = asyncio.create_task(runner.run_functions(process, [self.app.count], stopping=process.stopping))
+            task = asyncio.create_task(lifecycle.run_functions(process, [self.app.count], stopping=process.stopping))
             try:
                 yield task
             finally:

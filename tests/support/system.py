@@ -35,9 +35,9 @@ from sixfold.network import credentials
 from sixfold.network.tls import settings as tls_settings
 from sixfold.process import Process
 from sixfold.schema_registry.resolver import open_schemas
-from sixfold.supervisor import listener, startup
+from sixfold.supervisor import listener, startup_values
 from sixfold.testing import simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 
 BATCH_WINDOW_S = 0.2
 START_POLL_S = 0.005
@@ -180,7 +180,7 @@ async def run_gateway_service(
         process = dataclasses.replace(test_process, name="gateway", clock=clock, ready=ready.set, options=options)
         with listener.open_listener(host, 0) as listen:
             url = listener.get_local_url(listen, has_tls=tls_settings.read(options).is_enabled(host))
-            variables = startup.add({}, {startup.Key.LISTEN_FD: listen.detach()})
+            variables = startup_values.add({}, {startup_values.Key.LISTEN_FD: listen.detach()})
         with mock.patch.dict(os.environ, variables):
             serving = asyncio.create_task(server.run(process, catalog=catalog))
             await eventually(lambda: ready.is_set() or serving.done(), "the gateway serves", every_s=START_POLL_S)
@@ -197,7 +197,7 @@ async def run_workers(
     process: Process, functions: Sequence[AnyFunction], topics: Iterable[TopicSpec] = ()
 ) -> AsyncIterator[asyncio.Task[None]]:
     """Runs only workers, and does not wait for their start. Yields their task. `process` ends with the block."""
-    task = asyncio.create_task(runner.run_functions(process, functions, stopping=process.stopping, topics=topics))
+    task = asyncio.create_task(lifecycle.run_functions(process, functions, stopping=process.stopping, topics=topics))
     try:
         yield task
     finally:
@@ -234,7 +234,7 @@ def _create_sibling(process: Process, name: str, injector: FaultInjector | None)
 
 
 async def _wait_until_started(process: Process, functions: Sequence[AnyFunction], workers: asyncio.Task[None]) -> None:
-    running_functions = await process.resources.get(runner.RunningFunctions)
+    running_functions = await process.resources.get(lifecycle.RunningFunctions)
     names = [function.name for function in key_by.expand(functions)]
 
     def have_started() -> bool:
@@ -245,7 +245,7 @@ async def _wait_until_started(process: Process, functions: Sequence[AnyFunction]
     await eventually(have_started, "all workers have started", every_s=START_POLL_S)
 
 
-def _has_started(function_runner: runner.FunctionRunner | None) -> bool:
+def _has_started(function_runner: lifecycle.FunctionRunner | None) -> bool:
     """A crash is no failure here: the worker restarts, for example after a timeout of a busy broker."""
     if function_runner is None:
         return False
@@ -261,12 +261,12 @@ async def _run_isolated_workers(
 ) -> AsyncIterator[None]:
     """Runs each function in its own `Process`, with seeded backoff and without reports of metrics."""
     functions = key_by.expand(functions)
-    await runner.create_topics(process.require_bus(), functions, topics)
+    await lifecycle.create_topics(process.require_bus(), functions, topics)
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
 
     topology = Topology(functions)
-    running_functions = runner.RunningFunctions(process)
+    running_functions = lifecycle.RunningFunctions(process)
     tasks = []
     async with contextlib.AsyncExitStack() as stack:
         for function in functions:
@@ -274,7 +274,7 @@ async def _run_isolated_workers(
             sibling.topology = topology
             sibling.stopping = process.stopping
             stack.push_async_callback(sibling.resources.close)
-            function_runner = runner.FunctionRunner(function, sibling, rng=random.Random(0), bus_clock=process.clock)
+            function_runner = lifecycle.FunctionRunner(function, sibling, rng=random.Random(0), bus_clock=process.clock)
             running_functions.add(function_runner)
             tasks.append(asyncio.create_task(function_runner.run(process.stopping)))
         try:

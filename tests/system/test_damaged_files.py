@@ -20,7 +20,7 @@ from tests.support.waiting import CLOCK, eventually
 
 from sixfold import bus as buses
 from sixfold import errors
-from sixfold.bus import changes, embedded
+from sixfold.bus import embedded, export_format
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.catalog import load_catalog
 from sixfold.cli import doctor
@@ -106,19 +106,19 @@ async def run_doctor(data_dir: Path) -> str:
     return "\n".join(f"{problem.description}; {problem.fix}" for result in results for problem in result.problems)
 
 
-async def read_log(data_dir: Path) -> list[changes.Page]:
+async def read_log(data_dir: Path) -> list[export_format.Page]:
     """Returns all topics, records, committed offsets and table rows. Reads a copy, because opening a log writes to it."""
     copy = data_dir.with_name("copy")
     await asyncio.to_thread(shutil.rmtree, copy, ignore_errors=True)
     await asyncio.to_thread(shutil.copytree, data_dir / "bus", copy / "bus")
-    pages: list[changes.Page] = []
+    pages: list[export_format.Page] = []
     positions: dict[str, int] = {}
     async with EmbeddedBus(copy / "bus", clock=CLOCK, settings=embedded.Settings(housekeeping_s=3600)) as bus:
         exporter = buses.open_exporter(bus)
         while not (pages and pages[-1].complete):
             pages.append(await exporter.read(positions))
             for batch in pages[-1].batches:
-                positions[changes.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
+                positions[export_format.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
     return pages
 
 

@@ -19,7 +19,7 @@ from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, offs
 from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.embedded import Settings, storage
 from sixfold.worker.control import pause
-from sixfold_functions.backup import migration, move
+from sixfold_functions.backup import log_conversion, move_to_kafka
 
 UNUSED_URL = "kafka://127.0.0.1:1"
 
@@ -36,12 +36,12 @@ def read_files(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
-async def run_move(source: Path, target: Path, url: str, *, fails_at: str = "") -> move.MoveResult:
+async def run_move(source: Path, target: Path, url: str, *, fails_at: str = "") -> move_to_kafka.MoveResult:
     def on_progress(step: str) -> None:
         if step == fails_at:
             raise OSError("interrupted")
 
-    return await asyncio.to_thread(move.move, source, target, url, CLOCK, on_progress)
+    return await asyncio.to_thread(move_to_kafka.move, source, target, url, CLOCK, on_progress)
 
 
 @pytest.mark.kafka
@@ -50,7 +50,7 @@ async def run_move(source: Path, target: Path, url: str, *, fails_at: str = "") 
 async def test_repeated_move_keeps_offsets_metadata_rows_and_pauses(
     kafka: Bus, names: naming.Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(migration, "BATCH_BYTES", 20)
+    monkeypatch.setattr(log_conversion, "BATCH_BYTES", 20)
     source = tmp_path / "old"
     target = tmp_path / "new"
     group = names("billing")
@@ -133,7 +133,7 @@ async def test_move_outlasts_an_outage_that_would_end_another_command(
 
         async with open_bus(url, data_dir=tmp_path) as other:
             moving = asyncio.create_task(
-                asyncio.to_thread(move.move, source, tmp_path / "new", url, CLOCK, on_progress)
+                asyncio.to_thread(move_to_kafka.move, source, tmp_path / "new", url, CLOCK, on_progress)
             )
             await eventually(stopped.is_set, "the broker is gone", 60)
             with pytest.raises(BusUnavailableError):

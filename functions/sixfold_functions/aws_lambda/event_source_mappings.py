@@ -34,7 +34,7 @@ from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.calls.executor import START_TIMEOUT_S
 from sixfold.worker.control import start_offsets
 from sixfold.worker.control.settings import DEFAULT, WorkerSettings
@@ -241,7 +241,7 @@ class _MappingWorker:
         self._retried_partitions: set[int] = set()
         function = dataclasses.replace(function, handler=self._call)
         # The handler runs in another process, so no record is at fault if this one dies.
-        self._run = runner.FunctionRunner(function, process, settings=settings, has_journal=False)
+        self._run = lifecycle.FunctionRunner(function, process, settings=settings, has_journal=False)
         self._task = asyncio.create_task(self._work(list(predecessors)), name=f"mapping {mapping.uuid}")
 
     async def _call(self, records: Sequence[Record], ctx: BatchContext) -> None:
@@ -266,7 +266,7 @@ class _MappingWorker:
     async def _work(self, predecessors: list[_MappingWorker]) -> None:
         while predecessors:
             await predecessors.pop().wait_closed()
-        reported = await self._process.resources.get(runner.RunningFunctions)
+        reported = await self._process.resources.get(lifecycle.RunningFunctions)
         reported.add(self._run)
         try:
             await self._run_with_retries()
@@ -291,10 +291,10 @@ class _MappingWorker:
     async def _run_with_retries(self) -> None:
         log = structlog.get_logger().bind(mapping=self.mapping.uuid)
         counters = self._run.counters
-        backoff = Backoff(2 * RETRY_DELAY_S, runner.RESTART_DELAY_MAX_S)
+        backoff = Backoff(2 * RETRY_DELAY_S, lifecycle.RESTART_DELAY_MAX_S)
         while not self._stopping.is_set():
             try:
-                await runner.create_topics(self._process.require_bus(), [self._function])
+                await lifecycle.create_topics(self._process.require_bus(), [self._function])
                 await self._check_offsets()
                 counters.halted = ""
                 await self._run.run(self._stopping)

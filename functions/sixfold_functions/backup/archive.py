@@ -29,7 +29,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.machine import times
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.shared.root_key.file_format import KeySet
@@ -78,7 +78,7 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 class BusPage(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """A backup entry with one page of the bus's export: changed topics, records, committed offsets and table rows."""
 
-    page: changes.Page
+    page: export_format.Page
 
 
 Change = Directory | Chunk | Removal | BusPage

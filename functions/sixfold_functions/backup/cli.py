@@ -318,10 +318,10 @@ async def restore(
 
 
 async def _move(source: Path, data_dir: Path, bus_url: str) -> Result:
-    from sixfold_functions.backup import move
+    from sixfold_functions.backup import move_to_kafka
 
     with Wait("moving to Kafka") as wait:
-        moved = await asyncio.to_thread(move.move, source, data_dir, bus_url, _CLOCK, wait.update)
+        moved = await asyncio.to_thread(move_to_kafka.move, source, data_dir, bus_url, _CLOCK, wait.update)
     lines = [f"Moved {moved.topics} topics, {moved.tables} tables and the offsets of {moved.groups} groups."]
     if moved.paused:
         lines.append(f"Still paused: {', '.join(moved.paused)}.")

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.backup.archive import BusPage, Change
 
@@ -27,8 +27,8 @@ class LaterKeys:
     def __init__(self, *, replaces: bool) -> None:
         self.replaces = replaces
         """Whether the records come from another generation, which has all keys. If not, they continue the topic."""
-        self.batches: list[changes.Batch] = []
-        self._topic: changes.Topic | None = None
+        self.batches: list[export_format.Batch] = []
+        self._topic: export_format.Topic | None = None
 
     def find_topic(self, earlier: Iterable[Change]) -> None:
         """Finds and remembers the topic that holds the changes to KMS keys.
@@ -52,7 +52,7 @@ class LaterKeys:
         if self._topic is None or not self.batches:
             yield from restored
             return
-        restored_topic: changes.Topic | None = None
+        restored_topic: export_format.Topic | None = None
         dropped_topic_ids: set[str] = set()
         for change in restored:
             if not isinstance(change, BusPage):
@@ -68,7 +68,7 @@ class LaterKeys:
         topic_id = restored_topic.id if restored_topic else "0" * 32
         later = [batch for batch in self.batches if batch.topic_id == self._topic.id]
         yield BusPage(
-            changes.Page(
+            export_format.Page(
                 topics=[] if restored_topic else [msgspec.structs.replace(self._topic, id=topic_id)],
                 batches=[msgspec.structs.replace(batch, topic_id=topic_id) for batch in later],
                 emptied_changelogs=[_RECENT_CHANGELOG],
@@ -76,5 +76,5 @@ class LaterKeys:
         )
 
 
-def _find_topic(name: str, page: changes.Page) -> changes.Topic | None:
+def _find_topic(name: str, page: export_format.Page) -> export_format.Topic | None:
     return next((topic for topic in page.topics if topic.spec.name == name), None)

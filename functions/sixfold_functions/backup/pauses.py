@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import topics
-from sixfold.bus import Bus, NewRecord, TopicSpec, changes
+from sixfold.bus import Bus, NewRecord, TopicSpec, export_format
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.worker.control import pause
 from sixfold_functions.backup.replacements import ExportIndex
@@ -36,7 +36,7 @@ class RestorePause:
         self._command = command
         self._markers: dict[TopicSpec, NewRecord] = {}
 
-    def build_pages(self, now_ms: int) -> Iterator[changes.Page]:
+    def build_pages(self, now_ms: int) -> Iterator[export_format.Page]:
         """Returns the pages that pause the functions. Import them after those of the backup."""
         names = self.index.last_values.keys()
         # A group without a topic of its own can belong to another program, and its name may not suit a topic.

@@ -15,7 +15,7 @@ import msgspec
 
 from sixfold import bus as buses
 from sixfold import errors
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, volumes
@@ -91,7 +91,7 @@ class Recorder:
         """The topics of other programs that the last read of the bus has skipped."""
         self._positions = cursor.positions
         self._new_positions: dict[str, int] = {}
-        self._last = changes.Page()
+        self._last = export_format.Page()
         self._packs: list[str] = []
         self._changes: list[Change] = []
         self._size_bytes = 0
@@ -142,10 +142,10 @@ class Recorder:
         if page.diverged:
             raise DivergedError("the bus has lost records that the backup has; starting a full backup")
         for batch in page.batches:
-            key = changes.format_position_key(batch.topic_id, batch.partition)
+            key = export_format.format_position_key(batch.topic_id, batch.partition)
             self._positions[key] = self._new_positions[key] = batch.last_offset + 1
         new_page, self._last = _without_repeats(page, self._last), msgspec.structs.replace(page, batches=[], rows=[])
-        if new_page != changes.Page():
+        if new_page != export_format.Page():
             await asyncio.to_thread(self._add, BusPage(new_page))
         return page.complete
 
@@ -176,7 +176,7 @@ class Recorder:
             self._size_bytes = 0
 
 
-def _without_repeats(page: changes.Page, last: changes.Page) -> changes.Page:
+def _without_repeats(page: export_format.Page, last: export_format.Page) -> export_format.Page:
     """Returns `page` without the topics and committed offsets that the previous page, `last`, already had."""
     topics = set(last.topics)
     commits = set(last.commits)

@@ -14,13 +14,13 @@ import msgspec
 
 from sixfold import bus as buses
 from sixfold import errors
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.files import private_files, system_file
 from sixfold.machine import clock as clocks
 from sixfold.machine import platform, times
 from sixfold.process import Process
 from sixfold_events.records.type_registry import TypeRegistry
-from sixfold_functions.backup import access, archive, journal, keys, pauses, settings, volumes
+from sixfold_functions.backup import archive, journal, keys, pauses, settings, volumes, withdrawn_access
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
@@ -91,7 +91,7 @@ class RestoreResult(msgspec.Struct, frozen=True, kw_only=True):
     at: str
     at_ms: int
     volumes: list[volume_client.RestoredVolume]
-    withdrawn: list[access.Withdrawal]
+    withdrawn: list[withdrawn_access.Withdrawal]
     warnings: list[str]
 
 
@@ -241,7 +241,7 @@ def _iter_changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progre
     return later.append_to(_read_changes(backup, point, progress))
 
 
-def _iter_later_access(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[access.AccessState]:
+def _iter_later_access(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[withdrawn_access.AccessState]:
     """Yields the state of each generation that ends after the point of `plan`, the newest first. Adds warnings to it."""
 
     def warn(problem: str) -> None:
@@ -252,7 +252,7 @@ def _iter_later_access(backup: Backup, plan: RestorePlan, progress: Progress) ->
         warn(backup.damage)
     last = backup.archive.find_readable_point(backup.newest.sequence)
     while last is not None and last.point.sequence > plan.point.sequence:
-        state = access.AccessState()
+        state = withdrawn_access.AccessState()
         base = sequence = last.point.base
         has_base = True
         while has_base and sequence <= last.point.sequence:
@@ -335,11 +335,13 @@ async def restore(
         async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock, waits_for_restart=True) as bus:
             process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
             if keeps_topics:
-                withdrawn = await access.delete_outdated_secrets(process, point.cut_ms)
+                withdrawn = await withdrawn_access.delete_outdated_secrets(process, point.cut_ms)
                 # Database servers need their snapshots before the backup service runs.
                 await asyncio.to_thread(volume_client.back_up_volumes, data_dir, url, copy_existing=False)
             else:
-                withdrawn = await access.withdraw(process, _iter_later_access(backup, plan, progress), point.cut_ms)
+                withdrawn = await withdrawn_access.withdraw(
+                    process, _iter_later_access(backup, plan, progress), point.cut_ms
+                )
                 restored = await volume_client.restore_volumes(
                     process,
                     url,
@@ -360,7 +362,7 @@ async def restore(
 def _translate_errors(data_dir: Path) -> Iterator[None]:
     try:
         yield
-    except changes.NotEmptyError as error:
+    except export_format.NotEmptyError as error:
         raise BackupError(
             f"{error}. Use an empty cluster; or, if this one has survived the loss of the machine, --keep-topics"
         ) from error
@@ -465,7 +467,7 @@ def write_files(backup: Backup, directory: Path, progress: Progress) -> journal.
     for change in _read_changes(backup, backup.newest, progress):
         if isinstance(change, BusPage):
             for batch in change.page.batches:
-                positions[changes.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
+                positions[export_format.format_position_key(batch.topic_id, batch.partition)] = batch.last_offset + 1
         else:
             files.check(change)
             _write(directory / os.fsdecode(change.path), change)

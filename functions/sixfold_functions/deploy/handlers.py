@@ -50,8 +50,7 @@ from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.start import admission
 from sixfold_functions.deploy.step import agent_commands, rollout
 from sixfold_functions.deploy.task import tasks
-from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import reconciler
+from sixfold_functions.deploy.traffic import change_requests, reconciler
 from sixfold_functions.deploy.traffic import service as balancer_service
 
 RETRY = Retry(attempts_max=10)
@@ -100,7 +99,7 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
             ctx.emit(stop)
     elif event.entry.startswith(("group/", "instance/", "balancer/")):
         deploy_catalog = await catalog.read(ctx.process)
-        ctx.emit(*balancers.build_requests_after(event, deploy_catalog))
+        ctx.emit(*change_requests.build_requests_after(event, deploy_catalog))
         if event.entry.startswith("group/"):
             ctx.emit(*admission.build_departure_events(event, deploy_catalog, ctx.record.timestamp_ms))
             if added := admission.list_added_instances(event, deploy_catalog):
@@ -225,7 +224,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         return
     pool = before or Pool(balancer_id=balancer.id)
     next_s = 0.0
-    if balancers.is_outdated(event, deploy_catalog):
+    if change_requests.is_outdated(event, deploy_catalog):
         change = servers.Change(request=event, started_at_ms=now_ms)
         ctx.emit(*servers.report(change, now_ms, model.FAILED, f"its group no longer has it behind {name!r}"))
         event = TrafficChangeRequested(balancer=name, instance=event.instance, action="remove")
@@ -242,7 +241,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     if pool != before:
         pools.put(name, pool)
     if not is_converged or (balancer.socket and pool.servers):
-        ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_request(name), name=name)
+        ctx.schedule(datetime.timedelta(seconds=next_s), change_requests.check_request(name), name=name)
 
 
 @service(

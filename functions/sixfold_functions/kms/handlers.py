@@ -31,8 +31,8 @@ from sixfold_events.types.kms import (
 )
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms.access.call import Caller
-from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, role_uses, trees
-from sixfold_functions.kms.keys import epochs
+from sixfold_functions.kms.audit import archiver, chains, checkpoints, cloudtrail, entries, role_uses, trees
+from sixfold_functions.kms.keys import domain_key_rotation
 from sixfold_functions.kms.operations import last_usage
 from sixfold_functions.kms.serve import aws_json, serving, signed_requests, uncommitted_changes
 from sixfold_functions.kms.serve.engine import AuthenticatedSession, check_partition, open_engine
@@ -112,7 +112,7 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
     engine = await ctx.process.resources.get(open_engine)
     try:
         stale_count = await engine.rotate_domain_key()
-        for number in range(1 + stale_count // epochs.REWRAPS_MAX):
+        for number in range(1 + stale_count // domain_key_rotation.REWRAPS_MAX):
             request_id = f"{signed_requests.MAINTENANCE}-{tick.at_ms}-{number}"
             request = signed_requests.build_request(request_id, signed_requests.MAINTENANCE)
             ctx.emit(engine.sign_request(request, engine.create_operator_session("kms.maintenance")))
@@ -123,7 +123,7 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
 @function(name="kms.record-calls", on=IamCallRecorded, emits=(AuditRecordAppended,))
 async def record_calls(call: IamCallRecorded, ctx: Context) -> None:
     """Adds a call of IAM or STS to the audit trail."""
-    chains.append(ctx, records.from_identity_call(call, event_id=chains.derive_event_id(ctx)))
+    chains.append(ctx, cloudtrail.from_identity_call(call, event_id=chains.derive_event_id(ctx)))
 
 
 @function(

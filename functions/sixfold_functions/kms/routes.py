@@ -27,7 +27,7 @@ from sixfold_events.types.kms import KmsCallsRecorded
 from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
 from sixfold_functions.kms.access.call import Caller
-from sixfold_functions.kms.audit import records
+from sixfold_functions.kms.audit import cloudtrail
 from sixfold_functions.kms.client import KeyRequestClient, KmsError
 from sixfold_functions.kms.keys import key_store
 from sixfold_functions.kms.operations.table import OPERATIONS
@@ -189,7 +189,7 @@ class KeyService:
         source_arn: str = "",
         error: tuple[str, str] | None = None,
     ) -> None:
-        origin = records.Origin(
+        origin = cloudtrail.Origin(
             event_id="",
             request_id=call.request_id,
             time_ms=clocks.now_ms(self._process.clock),
@@ -197,7 +197,7 @@ class KeyService:
             source_ip=call.source_ip,
             user_agent=call.user_agent,
         )
-        record = records.from_call(
+        record = cloudtrail.from_call(
             call.operation, call.parameters, caller, origin, key_arn=key_arn, source_arn=source_arn, error=error
         )
         try:

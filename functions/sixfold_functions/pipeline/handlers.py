@@ -41,7 +41,7 @@ from sixfold_functions.pipeline.api import invocation
 from sixfold_functions.pipeline.build import buildspec, runner
 from sixfold_functions.pipeline.connections import connection, mirroring
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
-from sixfold_functions.pipeline.source import bulk_refs, cancellation, checks, triggers
+from sixfold_functions.pipeline.source import bulk_refs, cancellation, not_started_statuses, triggers
 from sixfold_functions.pipeline.task import tasks
 
 TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
@@ -71,7 +71,7 @@ async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx
         event_id = ctx.attributes.id or ctx.event_id
         starts = await triggers.match_triggers(ctx.process, change, event_id)
         ctx.emit(*await cancellation.build_requests(ctx.process, change, event_id), *starts)
-        ctx.emit(*await checks.build_statuses(ctx.process, change, starts))
+        ctx.emit(*await not_started_statuses.build_statuses(ctx.process, change, starts))
     elif repository_id := git.get_changed_repository(change):
         pipeline_id = to_pipeline_id(repository_id)
         ctx.emit(PipelineDefined(pipeline=pipeline_id, change="rename" if change.document else "delete"))

@@ -34,7 +34,7 @@ from sixfold_functions.pipeline import catalog, client, model, routes
 from sixfold_functions.pipeline.advance import work
 from sixfold_functions.pipeline.build import logs
 from sixfold_functions.pipeline.model import Execution
-from sixfold_functions.pipeline.source import definition, triggers
+from sixfold_functions.pipeline.source import pipeline_yaml, triggers
 
 PIPELINES_MAX = 100
 LOGS_MAX = 6
@@ -144,7 +144,7 @@ async def _read_heads(view: View, name: str) -> dict[str, _Head]:
     """Returns the commit that a new execution would take from each branch, by the name of its source action."""
     pipeline_catalog = await catalog.read(view.process)
     repositories = await view.process.resources.get(git.open_repositories)
-    sources = {definition.SOURCE: (name, "")}
+    sources = {pipeline_yaml.SOURCE: (name, "")}
     if is_from_api := pipeline_catalog.is_from_api(name):
         actions = pipeline_catalog.declarations[name].stages[0].actions
         sources = {action.name: triggers.resolve_source(pipeline_catalog, repositories, action) for action in actions}

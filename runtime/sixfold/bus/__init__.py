@@ -1,4 +1,8 @@
-"""Connects to the embedded bus or to Kafka, as a URL selects. The module `base` defines the interface of both."""
+"""Connects to the embedded bus or to Kafka, as a URL selects. The module `base` defines the interface of both.
+
+`reader.py` reads topics to their end without a group. `binding.py` detects event headers that another program has
+copied, and `own_events.py` stops a reader at one of Sixfold's events that this version cannot decode.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from sixfold import errors
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import (
     EARLIEST,
     LATEST,
@@ -142,7 +146,7 @@ def format_client_url(url: str, data_dir: Path) -> str:
     return f"embedded:{get_socket_path(data_dir.absolute() / 'bus')}"
 
 
-def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
+def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> export_format.Exporter:
     """Starts an export of an open bus, for a backup.
 
     `without` is a list of regular expressions. A topic or group is left out if one of them matches its whole name.
@@ -163,7 +167,7 @@ def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
     )
 
 
-def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Path) -> changes.Importer:
+def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Path) -> export_format.Importer:
     """Starts to fill an empty bus from an export of the same kind of bus. Raises BusError and OSError.
 
     On Kafka, the file `journal` lists the filled topics. A later import with the same file deletes these topics.
@@ -178,7 +182,7 @@ def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Pat
     return EmbeddedImporter(data_dir / "bus", clock)
 
 
-def inspect_log(data_dir: Path) -> changes.StoredLog | None:
+def inspect_log(data_dir: Path) -> export_format.StoredLog | None:
     """Reads the format and the topics of the embedded log, and changes nothing. None if there is no log.
 
     Raises BusError.

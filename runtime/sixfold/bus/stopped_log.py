@@ -12,7 +12,7 @@ import apsw
 import msgspec
 
 from sixfold import errors
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import OffsetAndMetadata, TopicPartition, TopicSpec
 from sixfold.bus.embedded import protocol, record_batch, storage
 
@@ -70,13 +70,13 @@ class StoppedLog:
         """Returns the first offset of a partition."""
         return self._logs[partition].start
 
-    def read_batches(self, partition: TopicPartition, topic_id: str) -> Iterator[changes.Batch]:
+    def read_batches(self, partition: TopicPartition, topic_id: str) -> Iterator[export_format.Batch]:
         """Yields the records of a partition. An empty batch keeps its end, in case the last records were deleted."""
         log = self._logs[partition]
         query = "SELECT position, last_offset, payload FROM contents WHERE position BETWEEN ? AND ? ORDER BY position"
         for row_id, last_offset, payload in self._execute(query, storage.get_row_id_range(log.id)):
-            yield changes.Batch(topic_id, log.number, row_id & storage.OFFSET_MAX, last_offset, payload)
-        yield changes.Batch(topic_id, log.number, log.end, log.end - 1, record_batch.encode_compacted([], []))
+            yield export_format.Batch(topic_id, log.number, row_id & storage.OFFSET_MAX, last_offset, payload)
+        yield export_format.Batch(topic_id, log.number, log.end, log.end - 1, record_batch.encode_compacted([], []))
 
     def read_offsets(self, group: str) -> dict[TopicPartition, OffsetAndMetadata]:
         """Returns the committed offsets of a group."""

@@ -37,7 +37,7 @@ from sixfold.machine import clock as clocks
 from sixfold.machine import platform
 from sixfold.network import credentials, zones
 from sixfold.network.tls import settings as tls_settings
-from sixfold.operations import stores
+from sixfold.operations import storage_usage
 from sixfold.process import Process
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.topics import checks as topic_checks
@@ -66,7 +66,7 @@ class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[Problem] = []
     note: str = ""
     """Why it was skipped."""
-    usage: list[stores.Usage] = []
+    usage: list[storage_usage.Usage] = []
     """Only for the check `stores`."""
 
 
@@ -289,7 +289,7 @@ class _SystemChecks:
         self._is_home_away = False
         self._processes: list[control.ProcessStatus] = []
         self.may_own_log = True
-        self.usage: list[stores.Usage] = []
+        self.usage: list[storage_usage.Usage] = []
 
     async def check_processes(self) -> AsyncIterator[Problem]:
         """Finds processes that crash or are stopped, and a system that was killed."""
@@ -464,7 +464,7 @@ class _SystemChecks:
         sizes = {}
         if self._topics and self._settings.bus_url.startswith("embedded:"):
             sizes = bus.measure_log(data_dir)
-        self.usage = stores.measure(data_dir, self._catalog, self._topics or {}, sizes)
+        self.usage = storage_usage.measure(data_dir, self._catalog, self._topics or {}, sizes)
         stats = os.statvfs(_find_nearest_existing(data_dir))
         for usage in self.usage:
             if usage.grows and (usage.size_bytes or 0) > stats.f_bavail * stats.f_frsize:
@@ -549,7 +549,7 @@ def _format_report(results: Sequence[CheckResult], *, all_stores: bool) -> str:
     return "\n".join([*lines, "", f"faults: {warnings.count(False)}, warnings: {warnings.count(True)}"])
 
 
-def _format_usage(usage: stores.Usage) -> str:
+def _format_usage(usage: storage_usage.Usage) -> str:
     size = "unknown" if usage.size_bytes is None else f"{usage.size_bytes / 1e6:,.1f} MB"
     return f"{size:>12}  {usage.kind} {usage.name}{' (grows)' if usage.grows else ''}: {usage.rule}"
 

@@ -21,7 +21,7 @@ from sixfold.errors import UsageError
 from sixfold.operations.replay import invoke as local_invoke
 from sixfold.process import Process
 from sixfold.telemetry import logs
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.workflows.functions import WorkflowFunction
 
 EVENT_BYTES_MAX = 16 * 1024 * 1024
@@ -95,7 +95,9 @@ async def _invoke(
 ) -> local_invoke.Invocation:
     async with _process(ctx, emit=emit) as process:
         if emit:
-            await runner.create_topics(process.require_bus(), [function], base.get_catalog(ctx).topic_settings.values())
+            await lifecycle.create_topics(
+                process.require_bus(), [function], base.get_catalog(ctx).topic_settings.values()
+            )
         if isinstance(function, LambdaFunction):
             return await invoke_for_cli(function, data, process)
         return await local_invoke.invoke(function, data, process=process, event_type=event_type, key=key, emit=emit)
@@ -109,7 +111,7 @@ async def _invoke_from(
         bus = process.require_bus()
         records = await topics.read_from(bus, start, count)
         if emit:
-            await runner.create_topics(bus, [function], base.get_catalog(ctx).topic_settings.values())
+            await lifecycle.create_topics(bus, [function], base.get_catalog(ctx).topic_settings.values())
         return await local_invoke.invoke_from(function, records, process=process, emit=emit)
 
 

@@ -36,7 +36,7 @@ from sixfold.network import credentials, zones
 from sixfold.network.tls import settings as tls_settings
 from sixfold.network.tls import trust
 from sixfold.schema_registry import settings as registry_settings
-from sixfold.supervisor import control, formats, plan, spawn, startup, supervisor
+from sixfold.supervisor import control, formats, plan, spawn, startup_values, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
 
@@ -505,7 +505,7 @@ def ensure_running(ctx: typer.Context) -> None:
         location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
         apps = [arg for app in settings.apps for arg in ("--app", app)]
         command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
-        environment = startup.add(os.environ, {startup.Key.START_LOCK_FD: str(lock.descriptor)})
+        environment = startup_values.add(os.environ, {startup_values.Key.START_LOCK_FD: str(lock.descriptor)})
         result = subprocess.run(
             command, stdout=subprocess.DEVNULL, env=environment, pass_fds=[lock.descriptor], check=False
         )
@@ -519,7 +519,7 @@ def ensure_running(ctx: typer.Context) -> None:
 def _acquire_start_lock(data_dir: Path) -> FileLock:
     """Waits until no other command starts the system in the background, unless the parent has passed the lock."""
     lock = FileLock(data_dir / control.DIRECTORY / START_LOCK)
-    if descriptor := startup.pop(os.environ, startup.Key.START_LOCK_FD):
+    if descriptor := startup_values.pop(os.environ, startup_values.Key.START_LOCK_FD):
         lock.descriptor = int(descriptor)
         return lock
     data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

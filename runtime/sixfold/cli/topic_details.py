@@ -20,7 +20,7 @@ from sixfold.cli.command import Result, table
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.operations import stores
+from sixfold.operations import storage_usage
 from sixfold.process import Process
 from sixfold_events.types.system import FunctionReport
 
@@ -84,7 +84,7 @@ async def show(ctx: typer.Context, process: Process, name: TopicArgument) -> Res
     spec = details.spec
     lines = [
         f"{name}: {spec.partitions} partitions, up to {details.records:,} records",
-        f"cleanup: {spec.cleanup.value}; keeps: {stores.describe_retention(spec)}",
+        f"cleanup: {spec.cleanup.value}; keeps: {storage_usage.describe_retention(spec)}",
         f"largest record: {spec.record_bytes_max:,} bytes",
         *(f"{key}: {details.settings[key]}" for key in _SHOWN_SETTINGS if key in details.settings),
     ]

@@ -162,17 +162,17 @@ async def _run_functions(
     process: Process, functions: Sequence[AnyFunction], events: Sequence[type[Event]]
 ) -> AsyncIterator[Callable[[], None]]:
     """Starts `functions`, and yields the function for `Client.check`. At the end, waits for their current work."""
-    from sixfold.worker import runner
+    from sixfold.worker import lifecycle
     from sixfold.worker.calls import executor
     from sixfold.worker.control.settings import DEFAULT
 
-    await runner.create_topics(process.require_bus(), functions, events=events)
-    running = await process.resources.get(runner.RunningFunctions)
+    await lifecycle.create_topics(process.require_bus(), functions, events=events)
+    running = await process.resources.get(lifecycle.RunningFunctions)
     overdue_threads = await process.resources.get(executor.OverdueThreads)
     ready = asyncio.Event()
     settings = dataclasses.replace(DEFAULT, is_hosted=True)
     task = asyncio.create_task(
-        runner.run_functions(
+        lifecycle.run_functions(
             process, functions, stopping=process.stopping, settings=settings, ready=ready.set, tunes_gc=False
         ),
         name=process.name,

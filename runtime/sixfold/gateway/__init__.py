@@ -1,6 +1,12 @@
 """The HTTP gateway: one ASGI app that authenticates callers and serves the routes of all capabilities.
 
 `routes.py` defines what a capability provides, `app.py` builds the app, `auth.py` authenticates callers.
+
+`server.py` is the gateway's process, and `function_server.py` is the smaller server of `sixfold run --port`. `guard.py`
+enforces a route's rules, and `permissions.py` checks that a handler has asked for its declared permission.
+`problems.py` formats HTTP errors. `function_monitor.py` reads the reports and lag of functions, `function_status.py`
+decides whether they are healthy, `function_problems.py` describes what they fail to do, and `attention.py` builds the
+list of all problems.
 """
 
 from __future__ import annotations

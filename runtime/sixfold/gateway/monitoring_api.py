@@ -29,7 +29,7 @@ from sixfold.network.credentials import Principal
 from sixfold.supervisor import control
 from sixfold.telemetry import handler_metrics, metrics
 from sixfold.topics import REPORTS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.types.system import CountReport, ProcessMetricsReported, SampleReport
 
 _BUS_WAIT_S = 2.0
@@ -80,7 +80,9 @@ class MonitoringApi:
         )
         """Provides the current status of the functions."""
         self.attention = AttentionList(gateway.process, catalog, self.monitor, gateway.list_own_processes)
-        self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts, samples=self._collect_ended)
+        self._reporter = lifecycle.Reporter(
+            gateway.process, (), counts=self._collect_counts, samples=self._collect_ended
+        )
         self._cached: tuple[float, Health, Sequence[control.ProcessStatus]] | None = None
         self._refresh_lock = asyncio.Lock()
         gateway.on_start.append(self.monitor.start)
@@ -229,13 +231,13 @@ class MonitoringApi:
 
     def _is_own(self, report: ProcessMetricsReported) -> bool:
         return self._list_own_processes is None or any(
-            (runner.format_reporter_name(process.name), process.pid) == (report.process, report.pid)
+            (lifecycle.format_reporter_name(process.name), process.pid) == (report.process, report.pid)
             for process in self._list_own_processes()
         )
 
     def list_own_reports(self, processes: Sequence[control.ProcessStatus]) -> list[ProcessMetricsReported]:
         """Returns the newest metrics report of each of `processes` that has a recent one."""
-        pids = {runner.format_reporter_name(process.name): process.pid for process in processes}
+        pids = {lifecycle.format_reporter_name(process.name): process.pid for process in processes}
         live_reports = self.monitor.reports.get_alive(self._process.clock.monotonic())
         return [report for report in live_reports if pids.get(report.process) == report.pid]
 

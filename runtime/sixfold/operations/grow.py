@@ -44,11 +44,11 @@ from sixfold.operations import importing, rewind
 from sixfold.operations.tables import row_store, splitting, writer
 from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, unfinished_error
 from sixfold.process import Process
-from sixfold.state import declarations
+from sixfold.state import stored_declarations
 from sixfold.state.partitioners import Growth, Partitioners
 from sixfold.worker.control import pause
 from sixfold.worker.failures.dead_letters import DeadLetters
-from sixfold.worker.takeover import changes, key_by_offsets
+from sixfold.worker.takeover import declaration_check, key_by_offsets
 from sixfold_events import Event
 
 _GUIDE = "docs/guides/co-partitioning.md shows how to build the state again"
@@ -193,7 +193,7 @@ class _Steps:
         """A growth has begun when its topic has the new partitions. Until then, the function can still continue."""
         await self._partitioners.load()
         growth = self._partitioners.growth
-        count = len(await changes.list_partitions(self._bus, self._topic))
+        count = len(await declaration_check.list_partitions(self._bus, self._topic))
         if growth is None or growth.finished_ms or growth.partitions != count:
             return None
         if growth.partitions != self._partitions:
@@ -225,7 +225,9 @@ class _Steps:
             )
         async with DeadLetters(self._bus, function) as letters:
             has_failures = await letters.has_waiting()
-        retry_ends = await reader.end_offsets(self._bus, await changes.list_partitions(self._bus, function.retry_topic))
+        retry_ends = await reader.end_offsets(
+            self._bus, await declaration_check.list_partitions(self._bus, function.retry_topic)
+        )
         for partition, end in retry_ends.items():
             async with contextlib.aclosing(self._read_unhandled(partition, end)) as pages:
                 has_failures |= bool(await anext(pages, None))
@@ -282,7 +284,9 @@ class _Steps:
         await _create_by_key_topic(bus, self._target, count)
         if self.plan.copied_topics:
             await pause.pause(bus, name, self._process.clock)  # the running code lacks key_by=, so it must not continue
-            partitions = [tp for topic in self.plan.copied_topics for tp in await changes.list_partitions(bus, topic)]
+            partitions = [
+                tp for topic in self.plan.copied_topics for tp in await declaration_check.list_partitions(bus, topic)
+            ]
             with Wait(f"copying the offsets of {name}"):
                 await key_by_offsets.move(self._process, self._target, partitions, count)
             await _renew_offsets(bus, name + key_by.SUFFIX)
@@ -351,7 +355,7 @@ async def check_rewind(bus: Bus, function: AnyFunction, request: rewind.Request)
         )
 
     copied = {cls.__event__.topic for cls in function.key_by} - _list_direct_topics(function)
-    committed = await changes.read_progress(bus, function.name) if request.tables == "empty" else {}
+    committed = await declaration_check.read_progress(bus, function.name) if request.tables == "empty" else {}
     if grown := sorted({tp.topic for tp in committed if tp.topic in copied}):
         raise errors.UsageError(
             f"{function.by_key_topic} lacks the events that {function.name} has read directly from {', '.join(grown)}, "
@@ -361,21 +365,23 @@ async def check_rewind(bus: Bus, function: AnyFunction, request: rewind.Request)
 
 
 def _list_direct_topics(function: AnyFunction) -> set[str]:
-    return {item.topic for item in declarations.list_inputs(function) if not item.is_copied}
+    return {item.topic for item in stored_declarations.list_inputs(function) if not item.is_copied}
 
 
 async def _add_key_by(bus: Bus, function: AnyFunction) -> tuple[AnyFunction, list[str]]:
     """Returns `function` with all its types in `key_by=`, and the topics that `NAME.key-by` does not copy yet."""
     name = function.name
     texts = await bus.committed_metadata(name + key_by.SUFFIX)
-    copied = {partition.topic: text for partition, text in texts.items() if declarations.decode_keys(text)}
-    inputs = {item.topic for item in declarations.list_inputs(function)}
+    copied = {partition.topic: text for partition, text in texts.items() if stored_declarations.decode_keys(text)}
+    inputs = {item.topic for item in stored_declarations.list_inputs(function)}
     read = inputs & {partition.topic for partition in await bus.committed(name)}
     direct = (read - copied.keys()) | _list_direct_topics(function)
     keys = {cls: _select_key(function, cls) for cls in function.on if cls.__event__.topic in direct}
     target = dataclasses.replace(function, key_by={**function.key_by, **keys})
     for topic in sorted(direct & copied.keys()):
-        if declarations.decode_keys(copied[topic]) != declarations.decode_keys(declarations.encode_keys(target, topic)):
+        if stored_declarations.decode_keys(copied[topic]) != stored_declarations.decode_keys(
+            stored_declarations.encode_keys(target, topic)
+        ):
             raise errors.UsageError(f"{name} has read only a part of {topic} with key_by=; {_GUIDE}")
     return target, sorted(direct - copied.keys())
 
@@ -401,7 +407,7 @@ def _select_key(function: AnyFunction, cls: type[Event]) -> NewKey:
 async def _create_by_key_topic(bus: Bus, target: AnyFunction, count: int) -> None:
     """A start with `key_by=` may have created the topic with the new number of partitions. It is still empty then."""
     name = target.by_key_topic
-    partitions = await changes.list_partitions(bus, name)
+    partitions = await declaration_check.list_partitions(bus, name)
     if len(partitions) == count:
         return
     if any((await reader.end_offsets(bus, partitions)).values()):
@@ -410,5 +416,5 @@ async def _create_by_key_topic(bus: Bus, target: AnyFunction, count: int) -> Non
         )
     if partitions:
         await bus.delete_topic(name)
-    sources = await bus.topics({item.topic for item in declarations.list_inputs(target)})
+    sources = await bus.topics({item.topic for item in stored_declarations.list_inputs(target)})
     await bus.create_topics([msgspec.structs.replace(topics.build_by_key_spec(target, sources), partitions=count)])

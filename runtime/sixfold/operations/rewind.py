@@ -30,12 +30,12 @@ from sixfold.machine import clock as clocks
 from sixfold.operations import repeated_letters
 from sixfold.operations.tables import exporting, kept_exports, row_store, writer
 from sixfold.operations.tables.snapshot import Revision, Snapshot, unfinished_error
-from sixfold.state.declarations import PLAIN_TABLE
 from sixfold.state.rows import IMPORTED_KEY
+from sixfold.state.stored_declarations import PLAIN_TABLE
 from sixfold.topics import TICKS, list_uses
 from sixfold.worker.control import pause, topic_monitor
 from sixfold.worker.failures import dead_letters
-from sixfold.worker.takeover import changes
+from sixfold.worker.takeover import declaration_check
 from sixfold.workflows.functions import WorkflowFunction
 
 Target = Literal["earliest", "latest", "committed", "remaining"] | int | datetime.datetime
@@ -358,7 +358,7 @@ async def _has_rows_without_offset(live: Snapshot, plan: Plan, steps: Sequence[S
     for step in steps:
         kind = PLAIN_TABLE if step.kind == "table" else step.kind
         for number in set(step.emptied_partitions) - read_numbers:
-            if await changes.has_rows(live.rows, step.table, number, kind):
+            if await declaration_check.has_rows(live.rows, step.table, number, kind):
                 return True
     return False
 

@@ -22,7 +22,7 @@ from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.machine import clock as clocks
 from sixfold.process import WorkerState
-from sixfold.supervisor import control, entrypoint, spawn, startup, supervisor_channel
+from sixfold.supervisor import control, entrypoint, spawn, startup_values, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
 from sixfold.worker.control import settings
@@ -362,15 +362,15 @@ class Child:
             return code
 
     async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:
-        descriptors = {startup.Key.LIFELINE_FD: child_end.fileno()}
+        descriptors = {startup_values.Key.LIFELINE_FD: child_end.fileno()}
         if self.spec.listens and self._listen is not None:
-            descriptors[startup.Key.LISTEN_FD] = self._listen.fileno()
-        environment = startup.add(self._environment, {startup.Key.NAME: self.spec.name})
+            descriptors[startup_values.Key.LISTEN_FD] = self._listen.fileno()
+        environment = startup_values.add(self._environment, {startup_values.Key.NAME: self.spec.name})
         with contextlib.ExitStack() as stack:
             output = 1
             error_output = 2
             if self._log is None:
-                startup.update(environment, {startup.Key.TERMINAL: "yes"})
+                startup_values.update(environment, {startup_values.Key.TERMINAL: "yes"})
             else:
                 self._log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
                 output = error_output = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)

@@ -24,7 +24,7 @@ from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.machine import clock as clocks
 from sixfold.process import REPLACED_CODE, Process, tune_gc
-from sixfold.supervisor import control, startup
+from sixfold.supervisor import control, startup_values
 from sixfold.supervisor.member_names import reserve_member_name
 from sixfold.supervisor.supervisor_channel import GRACE_S, SupervisorChannel
 from sixfold.telemetry import logs, tracing
@@ -36,7 +36,7 @@ FINISHED_CODE = 79
 
 def get_listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
     """The socket that the supervisor opened for this process, or None."""
-    descriptor = startup.pop(environment, startup.Key.LISTEN_FD)
+    descriptor = startup_values.pop(environment, startup_values.Key.LISTEN_FD)
     if descriptor is None:
         return None
     os.set_inheritable(int(descriptor), False)
@@ -87,7 +87,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
     channel = SupervisorChannel.from_environment(os.environ)
     name = channel.name if channel else entrypoint.name
     clock = clocks.SystemClock()
-    to_terminal = channel is None or startup.pop(os.environ, startup.Key.TERMINAL) is not None
+    to_terminal = channel is None or startup_values.pop(os.environ, startup_values.Key.TERMINAL) is not None
     if channel is not None and not to_terminal:
         logs.to_file(entrypoint.data_dir / logs.DIRECTORY / f"{name}.log", redirect=True, process=name).watch()
     else:
@@ -101,7 +101,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
         registry=entrypoint.registry,
         clock=clock,
         options=entrypoint.options,
-        member=startup.pop(os.environ, startup.Key.MEMBER),
+        member=startup_values.pop(os.environ, startup_values.Key.MEMBER),
     )
     loop = asyncio.get_running_loop()
     replace_reasons: list[str] = []

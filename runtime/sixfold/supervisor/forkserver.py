@@ -24,11 +24,11 @@ import msgspec
 from sixfold import capability
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.machine import extras, platform
-from sixfold.supervisor import fork_channel, spawn, startup
+from sixfold.supervisor import fork_channel, spawn, startup_values
 from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
 
-_MODULES = ("sixfold.cli.main", "sixfold.cli.run", "sixfold.worker.runner", "uvloop")
+_MODULES = ("sixfold.cli.main", "sixfold.cli.run", "sixfold.worker.lifecycle", "uvloop")
 _SIXFOLD = "sixfold"
 _RUN_PLANNED = "sixfold.cli.main:run_planned"
 """The module of the command line, and the function that runs a planned process without parsing with typer. Named as
@@ -226,7 +226,7 @@ def take_channel() -> socket.socket:
     Removes the variables that only the fork server needs.
     """
     os.environ.pop(spawn.TITLE_PADDING_VARIABLE, None)
-    channel = socket.socket(fileno=startup.pop_descriptor(os.environ, startup.Key.FORKSERVER_FD))
+    channel = socket.socket(fileno=startup_values.pop_descriptor(os.environ, startup_values.Key.FORKSERVER_FD))
     channel.set_inheritable(False)
     return channel
 
@@ -307,7 +307,7 @@ def prepare_process(request: ForkRequest, descriptors: list[int]) -> None:
     for name in request.removed:
         os.environ.pop(name, None)
     os.environ.update(request.added)
-    startup.update(os.environ, dict(zip(request.descriptors, extra_descriptors, strict=True)))
+    startup_values.update(os.environ, dict(zip(request.descriptors, extra_descriptors, strict=True)))
     # Python's own streams were created for the fork server's log, and remember whether it is seekable.
     sys.stdout = os.fdopen(1, "w", buffering=1 if os.environ.get("PYTHONUNBUFFERED") else -1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)

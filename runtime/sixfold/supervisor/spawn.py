@@ -28,7 +28,7 @@ import structlog
 
 from sixfold.concurrency.tasks import shield
 from sixfold.machine import platform
-from sixfold.supervisor import startup
+from sixfold.supervisor import startup_values
 from sixfold.supervisor.fork_channel import LENGTH, Channel
 
 # The protocol between the supervisor and its fork server: requests with file descriptors, and responses.
@@ -56,7 +56,7 @@ class ForkRequest(msgspec.Struct, frozen=True, kw_only=True):
     added: dict[str, str]
     """Environment variables that differ from the fork server's."""
     removed: tuple[str, ...]
-    descriptors: tuple[startup.Key, ...]
+    descriptors: tuple[startup_values.Key, ...]
     """The keys for the numbers of the passed descriptors. The first two descriptors, standard output and error, have
     no key."""
 
@@ -126,7 +126,7 @@ class Launch:
     """Descriptor for its standard output."""
     errors: int | None = None
     """Descriptor for its standard error; `output` by default."""
-    descriptors: Mapping[startup.Key, int] = field(default_factory=dict)
+    descriptors: Mapping[startup_values.Key, int] = field(default_factory=dict)
     """Descriptors to pass, by the key under which the process finds the descriptor's number."""
     directory: Path | None = None
     """The working directory of an executed process; by default that of this process."""
@@ -175,7 +175,7 @@ class ExecSpawner:
             stdin=asyncio.subprocess.DEVNULL,
             stdout=launch.output,
             stderr=asyncio.subprocess.STDOUT if launch.errors is None else launch.errors,
-            env=startup.add(launch.environment, launch.descriptors),
+            env=startup_values.add(launch.environment, launch.descriptors),
             cwd=launch.directory,
             pass_fds=list(launch.descriptors.values()),
             start_new_session=True,  # Ctrl-C must reach only the supervisor, which stops all processes in order
@@ -305,7 +305,7 @@ class ForkSpawner:
                     # First, as the titles of the processes are written over the command line and what follows it.
                     environment={TITLE_PADDING_VARIABLE: " " * TITLE_BYTES_MAX, **self._environment},
                     output=output,
-                    descriptors={startup.Key.FORKSERVER_FD: server_end.fileno()},
+                    descriptors={startup_values.Key.FORKSERVER_FD: server_end.fileno()},
                 )
                 self._server = await self._exec_spawner.spawn(launch)
             finally:

@@ -30,8 +30,8 @@ from sixfold.network import credentials, zones
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn, zone_role
-from sixfold.supervisor.base import Supervisor, stop_in_order
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
+from sixfold.supervisor.process_manager import Supervisor, stop_in_order
 from sixfold.supervisor.zone_role import Role
 from sixfold.telemetry import logs
 from sixfold.worker.control import start_offsets

@@ -2,7 +2,7 @@
 
 After that, the child's event loop sends heartbeats. A child that stops doing so is killed and restarted, because its
 event loop is blocked. The child could not end itself if native code holds the interpreter lock. Processes that run user
-handlers send no heartbeats, because handlers may block until their time limit; `worker/runner.py` monitors these.
+handlers send no heartbeats, because handlers may block until their time limit; `worker/lifecycle.py` monitors these.
 A child that runs functions also sends each change of its `WorkerState`, as one byte.
 
 If the supervisor dies, the kernel closes its side, and the child stops. A separate thread kills it if this takes too
@@ -21,7 +21,7 @@ from collections.abc import Callable, MutableMapping
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.machine import clock as clocks
 from sixfold.process import WorkerState
-from sixfold.supervisor import startup
+from sixfold.supervisor import startup_values
 
 READY = b"ready\n"
 HEARTBEAT = b"."
@@ -38,7 +38,7 @@ GRACE_S = 3.0
 
 def is_supervised() -> bool:
     """Whether a supervisor has started this process. Call it before `SupervisorChannel.from_environment`."""
-    return startup.get(os.environ, startup.Key.LIFELINE_FD) is not None
+    return startup_values.get(os.environ, startup_values.Key.LIFELINE_FD) is not None
 
 
 class SupervisorChannel:
@@ -60,8 +60,8 @@ class SupervisorChannel:
 
         Removes the connection's values from `environment`. Child processes do not inherit the connection's socket.
         """
-        descriptor = startup.pop(environment, startup.Key.LIFELINE_FD)
-        name = startup.pop(environment, startup.Key.NAME) or ""
+        descriptor = startup_values.pop(environment, startup_values.Key.LIFELINE_FD)
+        name = startup_values.pop(environment, startup_values.Key.NAME) or ""
         if descriptor is None:
             return None
         os.set_inheritable(int(descriptor), False)

@@ -60,7 +60,7 @@ from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.topics import TICKS, collect_required_topics, resolve_event_settings
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import topic_monitor
 from sixfold.worker.control.settings import DEFAULT, WorkerSettings
 from sixfold.worker.failures.dead_letters import DeadLetter, parse_dead_letter
@@ -282,14 +282,14 @@ class Harness:
             functions = tuple(self.chaos.prepare(functions, self.process, limits, bus_clock, self._on_change))
         self._functions = functions
         self._runners = [
-            runner.FunctionRunner(
+            lifecycle.FunctionRunner(
                 function,
                 self.process,
                 settings=limits,
                 rng=random.Random(seed),  # noqa: S311
                 bus_clock=bus_clock,
                 on_change=self._on_change,
-                restart_s=runner.RESTART_DELAY_S if faults is None else 0.0,
+                restart_s=lifecycle.RESTART_DELAY_S if faults is None else 0.0,
             )
             for function in functions
         ]
@@ -307,7 +307,7 @@ class Harness:
                 "them, or use a Kafka for tests alone"
             )
         await self.bus.create_topics([*self._topics.values()])
-        await runner.create_topics(self.bus, self._functions)
+        await lifecycle.create_topics(self.bus, self._functions)
         self._expected_ends = await self._read_dead_letter_ends()  # `data_dir` may have those of an earlier test
         await announcements.announce(self.process.require_bus(), self.event_classes, self.clock)
         await self._open_resources()
@@ -352,7 +352,7 @@ class Harness:
         if unexpected and error is not None:
             error.add_note(_describe_dead_letters(unexpected))
 
-    async def _wait_for_start(self, run: runner.FunctionRunner, task: asyncio.Task[None]) -> None:
+    async def _wait_for_start(self, run: lifecycle.FunctionRunner, task: asyncio.Task[None]) -> None:
         """A workflow or a time-ordered function must not take the first events of a test for a backlog."""
         while not (task.done() or run.crash or run.has_waited or (run.worker is not None and run.worker.is_listening)):
             self._changed.clear()
@@ -726,7 +726,7 @@ class Harness:
                 return False  # after a crash or a rebalance; the missing partitions may have retries
         return not self._has_work() and before == self._changes
 
-    async def _fetch_lag(self, run: runner.FunctionRunner) -> dict[TopicPartition, int]:
+    async def _fetch_lag(self, run: lifecycle.FunctionRunner) -> dict[TopicPartition, int]:
         return await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
 
     def _has_work(self) -> bool:

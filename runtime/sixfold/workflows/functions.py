@@ -126,7 +126,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
 
 
 def _create_owner(workflow: AnyWorkflow, parts: Any) -> object:
-    from sixfold.workflows.owner import Owner  # a client does not need the worker
+    from sixfold.workflows.inbox_consumer import Owner  # a client does not need the worker
 
     return Owner(workflow, parts)
 

@@ -19,7 +19,7 @@ VALUE_BYTES_MAX = 500_000
 COMMANDS_BYTES_MAX = 400_000
 """Size of the encoded commands of one entry. This is about 10,000 commands."""
 SIGNALS_MAX = 1_000
-"""Signals of one run that wait for `run.receive` in memory. Further ones wait in the table (`backlog.py`)."""
+"""Signals of one run that wait for `run.receive` in memory. Further ones wait in the table (`signal_backlog.py`)."""
 SIGNALS_MIN = 100
 """With fewer in memory, a run gets the next one from the table. `run.again` copies those in memory to its new history."""
 STATE_BYTES_MAX = 100_000

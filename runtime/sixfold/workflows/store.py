@@ -5,9 +5,9 @@
 | `run/RUN_ID` | `Head`: the run's status, with the newest entries of its history |
 | `history/HISTORY_ID/PAGE` | older entries |
 | `pending/TOKEN/INDEX` | `Pending`: an entry that waits, for example because the run is stuck |
-| `backlog/TOKEN/INDEX` | `Entry`: a signal that the run cannot take yet, or any more (`backlog.py`) |
+| `backlog/TOKEN/INDEX` | `Entry`: a signal that the run cannot take yet, or any more (`signal_backlog.py`) |
 | `response/DIGEST` | the value of `run.reply`, by run and request |
-| `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`deadlines.py`) |
+| `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`signal_order.py`) |
 | `stuck/RUN_ID` | nothing; an index of the stuck runs |
 | `signal/DIGEST` | a digest of its content; recognizes a signal that arrives twice |
 | `running/HISTORY_ID/NUMBER` | `Task`: a step with a recorded attempt |

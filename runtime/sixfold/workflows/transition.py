@@ -21,16 +21,16 @@ from sixfold.invocation.effects import Effects
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
 from sixfold.worker.failures import retry
-from sixfold.workflows import deadlines, failures, history, inbox, redrive, repeats, store, unreceived
+from sixfold.workflows import failures, history, inbox, redrive, repeats, signal_order, store, unreceived_signals
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import AnyWorkflow, get_event_codec
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError, StuckError, UndeliverableError
 from sixfold.workflows.history import Action, Command, Entry, EntryKind, Failure, Outcome, Waiting
 from sixfold.workflows.inbox import Message, Parent
-from sixfold.workflows.pending import PendingEntries
+from sixfold.workflows.pending_entries import PendingEntries
 from sixfold.workflows.store import Head, Pending, RunInfo, Task
-from sixfold.workflows.unreceived import UnreceivedSignals
+from sixfold.workflows.unreceived_signals import UnreceivedSignals
 from sixfold_events.records import cloudevents
 
 DUPLICATE_SIGNAL_S = 86400
@@ -325,7 +325,7 @@ class Transition:
             return False
         can_start = self._workflow.starts_on_signal(message.name)
         if self._is_redriven and info.status != "failed" and not info.accepts_signal(can_start=can_start):
-            raise UndeliverableError(unreceived.describe_end(info, message.name))
+            raise UndeliverableError(unreceived_signals.describe_end(info, message.name))
         if message.is_request and not (
             info.accepts_signal(can_start=can_start) if self._head.has_started else can_start
         ):
@@ -444,7 +444,7 @@ class Transition:
         self._pending.last.append(Pending(entry, history_id))
 
     def _add_published(self, entry: Entry, history_id: str = "") -> None:
-        published_ms = deadlines.compute_published_ms(self._message, self._effects.record, self._now_ms)
+        published_ms = signal_order.compute_published_ms(self._message, self._effects.record, self._now_ms)
         self._pending.last.append(Pending(entry, history_id, published_ms))
 
     async def _resume(self) -> None:

@@ -22,7 +22,7 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import errors
-from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
+from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, export_format, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
 from sixfold.files import system_file
@@ -168,7 +168,7 @@ async def content(data_dir: Path) -> dict[str, object]:
 
 async def test_every_backed_up_second_is_restored_exactly(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     """Through restarts of the service, and with pages, chunks and packs so small that each change needs several."""
-    monkeypatch.setattr(changes, "PAGE_BYTES", 500)
+    monkeypatch.setattr(export_format, "PAGE_BYTES", 500)
     monkeypatch.setattr(scanner, "CHUNK_BYTES", 100)
     monkeypatch.setattr("sixfold_functions.backup.recorder.PACK_BYTES", 3000)
     rng = random.Random(25)
@@ -217,7 +217,7 @@ async def test_commits_between_the_pages_of_an_export_come_back_whole(
         return await real(exporter, positions)
 
     await commit(0, [bytes([letter]) for letter in b"abcdefghijklmnopqrstuvwxyz"])
-    monkeypatch.setattr(changes, "PAGE_BYTES", 1000)
+    monkeypatch.setattr(export_format, "PAGE_BYTES", 1000)
     monkeypatch.setattr(EmbeddedExporter, "read", read)
     await system.step()
     assert await content(await system.run_restore()) == await content(system.data_dir)

@@ -32,7 +32,7 @@ from tests.support.waiting import CLOCK, eventually
 from sixfold.files import system_file
 from sixfold.machine import clock as clocks
 from sixfold.publisher import Publisher
-from sixfold.supervisor import plan, startup, supervisor_channel
+from sixfold.supervisor import plan, startup_values, supervisor_channel
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
 from sixfold_functions.deploy import catalog, model, routes
 from sixfold_functions.deploy.agent import agent, hook_script, service
@@ -539,9 +539,9 @@ async def test_a_supervised_agent_ends_with_its_supervisor(deployed_system: Syst
     ]
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        values = {startup.Key.LIFELINE_FD: str(theirs.fileno()), startup.Key.NAME: spec.name}
+        values = {startup_values.Key.LIFELINE_FD: str(theirs.fileno()), startup_values.Key.NAME: spec.name}
         agent = await asyncio.create_subprocess_exec(
-            *spec.command, env=startup.add(os.environ, values), pass_fds=[theirs.fileno()]
+            *spec.command, env=startup_values.add(os.environ, values), pass_fds=[theirs.fileno()]
         )
         theirs.close()
         assert await asyncio.to_thread(ours.recv, len(supervisor_channel.READY)) == supervisor_channel.READY

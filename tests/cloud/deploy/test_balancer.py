@@ -24,8 +24,7 @@ from sixfold_functions.deploy.balancers import haproxy
 from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.entries import LoadBalancerInfo, Reference, Selection, TagFilter
 from sixfold_functions.deploy.instances import registration
-from sixfold_functions.deploy.traffic import balancer as balancers
-from sixfold_functions.deploy.traffic import service
+from sixfold_functions.deploy.traffic import change_requests, service
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 ADDRESSES = {"a": "127.0.7.1", "b": "127.0.7.2", "c": "127.0.7.3"}
@@ -97,7 +96,7 @@ class Site:
             command_id=command_id,
             **fields,
         )
-        await balancers.publish(self.system.process, request)
+        await change_requests.publish(self.system.process, request)
         return command_id
 
     async def wait_for_step(self, command_id: str) -> Step:

@@ -34,7 +34,7 @@ from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequeste
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.balancers import haproxy
 from sixfold_functions.deploy.instances import fleet
-from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import change_requests
 from sixfold_functions.iam import client as iam
 
 pytestmark = [
@@ -249,7 +249,7 @@ async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rol
 
 async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site: Site) -> None:
     blocked, other = await site.set_up()
-    await balancers.publish(
+    await change_requests.publish(
         site.process,
         TrafficChangeRequested(balancer=site.name, instance=other, action="weigh", weight=7),
         TrafficChangeRequested(balancer=site.name, instance=blocked, action="block"),

@@ -32,7 +32,7 @@ from sixfold_functions.git.maintenance import pruner
 from sixfold_functions.git.model import entries
 from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import object_database, packing, pruning
+from sixfold_functions.git.storage import object_database, packing, unreachable_objects
 from sixfold_functions.shared.stores import content_store
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
@@ -171,7 +171,7 @@ async def test_nothing_is_pruned_while_others_rely_on_it(
 ) -> None:
     """Each of them arrives after the new pack was written without the commit."""
     [commit] = await site.abandon("topic")
-    write_pack = pruning.write_pack
+    write_pack = unreachable_objects.write_pack
     stack = contextlib.AsyncExitStack()
 
     def store_child() -> None:
@@ -200,7 +200,7 @@ async def test_nothing_is_pruned_while_others_rely_on_it(
     await site.prune()
     site.repositories = GitRepositories(site.process.data_dir, GitSettings(wait_timeout_s=0))
     with monkeypatch.context() as patched:
-        patched.setattr(pruning, "write_pack", write_pack_and_use_commit)
+        patched.setattr(unreachable_objects, "write_pack", write_pack_and_use_commit)
         async with stack:
             with pytest.raises(RepositoryBusyError):
                 await site.prune(after_s=GRACE_S)

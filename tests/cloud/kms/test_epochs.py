@@ -26,7 +26,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms.client import KmsError
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.kms.keys import epochs, key_store
+from sixfold_functions.kms.keys import domain_key_rotation, key_store
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.shared.root_key import file_format, root_key, vault
 from sixfold_functions.shared.root_key.file_format import PlaintextHeader
@@ -106,7 +106,7 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
         assert root_key.open_root(system.data_dir).epochs.keys() == {1, 2}
         await tick(system, DUE_S + 2 * HOUR_S)
         await eventually(lambda: root_key.read_status(system.data_dir).shredded_ms, "the old epoch's key is destroyed")
-        assert system.clock.ahead_s - DUE_S < epochs.BOUND_HOURS * HOUR_S
+        assert system.clock.ahead_s - DUE_S < domain_key_rotation.BOUND_HOURS * HOUR_S
 
         async with system.client(await system.operator()) as client:
             assert await client.decrypt(surviving_key.ciphertext_blob, CONTEXT) == surviving_key.plaintext
@@ -139,9 +139,9 @@ async def _is_rewrapped(system: System, epoch: int) -> bool:
     return all(key_store.parse_epoch(wrapped) == epoch for key in keys for wrapped in key.versions.values())
 
 
-def _rotation_state(**changes: Any) -> epochs.RotationState:
-    state = epochs.RotationState(0, 0, NOW_MS, 0)._replace(**changes)
-    return state._replace(cutoff_ms=state.now_ms - epochs.GRACE_MS)
+def _rotation_state(**changes: Any) -> domain_key_rotation.RotationState:
+    state = domain_key_rotation.RotationState(0, 0, NOW_MS, 0)._replace(**changes)
+    return state._replace(cutoff_ms=state.now_ms - domain_key_rotation.GRACE_MS)
 
 
 def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
@@ -149,20 +149,23 @@ def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> Non
     root = file_format.new(os.urandom)
     clear = PlaintextHeader()
     new_key = bytes(32)
-    assert epochs.compute_next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
-    started, after = epochs.compute_next_rotation_step(root, clear, _rotation_state(lost_epoch=1), new_key)
+    assert domain_key_rotation.compute_next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
+    started, after = domain_key_rotation.compute_next_rotation_step(root, clear, _rotation_state(lost_epoch=1), new_key)
     assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
     for early in (
         _rotation_state(lost_epoch=1),
-        _rotation_state(lost_epoch=2, now_ms=NOW_MS + epochs.GRACE_MS - 1),
+        _rotation_state(lost_epoch=2, now_ms=NOW_MS + domain_key_rotation.GRACE_MS - 1),
     ):
-        assert epochs.compute_next_rotation_step(started, after, early, b"") == (started, after)
-    later = _rotation_state(lost_epoch=2, now_ms=NOW_MS + epochs.GRACE_MS)
-    assert epochs.compute_next_rotation_step(started, after, later._replace(stale=1), b"") == (started, after)
-    alone, end = epochs.compute_next_rotation_step(started, after, later, b"")
+        assert domain_key_rotation.compute_next_rotation_step(started, after, early, b"") == (started, after)
+    later = _rotation_state(lost_epoch=2, now_ms=NOW_MS + domain_key_rotation.GRACE_MS)
+    assert domain_key_rotation.compute_next_rotation_step(started, after, later._replace(stale=1), b"") == (
+        started,
+        after,
+    )
+    alone, end = domain_key_rotation.compute_next_rotation_step(started, after, later, b"")
     assert (alone.epochs, end.shredded_ms) == ({2: new_key}, later.now_ms)
-    assert epochs.compute_next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
-    assert epochs.compute_next_rotation_step(alone, end, later._replace(lost_epoch=1), new_key) == (
+    assert domain_key_rotation.compute_next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
+    assert domain_key_rotation.compute_next_rotation_step(alone, end, later._replace(lost_epoch=1), new_key) == (
         alone,
         end,
     )
@@ -176,11 +179,11 @@ def test_material_is_rewrapped_once_and_undecryptable_material_is_skipped() -> N
     first, current = rotated.versions
     key = msgspec.structs.replace(rotated, versions={**rotated.versions, "cc": rotated.versions[first]})
     second = DOMAIN._replace(key=b"2" * 32, epoch=2, older={1: DOMAIN.key})
-    assert epochs.find_stale_keys([key], DOMAIN) == []
-    assert epochs.find_stale_keys([key], second) == [key]
-    after = epochs.rewrap(key, second, os.urandom)
+    assert domain_key_rotation.find_stale_keys([key], DOMAIN) == []
+    assert domain_key_rotation.find_stale_keys([key], second) == [key]
+    after = domain_key_rotation.rewrap(key, second, os.urandom)
     assert [key_store.parse_epoch(wrapped) for wrapped in after.versions.values()] == [2, 2, 1]
-    assert epochs.find_stale_keys([after], second) == []
+    assert domain_key_rotation.find_stale_keys([after], second) == []
     assert key_store.unwrap(second._replace(older={}), after, current) == key_store.unwrap(DOMAIN, key, current)
     for domain, unreadable in ((second._replace(older={}), key), (second._replace(epoch=3), after)):
         with pytest.raises(ciphertext.InvalidBlobError):
@@ -194,7 +197,10 @@ async def test_two_processes_start_only_one_epoch(tmp_path: Path) -> None:
     kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, DOMAIN.epoch))
     domain = file_format.DomainKeys(root.epochs[1], root.id)
     headers = await asyncio.gather(
-        *(epochs.advance_rotation(tmp_path, kms.store, domain, now_ms=NOW_MS, cutoff_ms=0) for _ in range(2))
+        *(
+            domain_key_rotation.advance_rotation(tmp_path, kms.store, domain, now_ms=NOW_MS, cutoff_ms=0)
+            for _ in range(2)
+        )
     )
     assert [header.epoch for header in headers] == [2, 2]
     assert root_key.open_root(tmp_path).epochs.keys() == {1, 2}

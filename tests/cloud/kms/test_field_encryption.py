@@ -29,7 +29,7 @@ from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.testing.harness import Harness, LocalKeys
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events import DecodeError, EncryptedValue
 from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.kms import AuditRecordAppended
@@ -99,7 +99,7 @@ def build_process(system: System, role: str, tmp_path: Path) -> Process:
 
 
 async def publish(process: Process, *events: Event) -> None:
-    await runner.create_topics(process.require_bus(), [charge, ship])
+    await lifecycle.create_topics(process.require_bus(), [charge, ship])
     encryptor = await process.resources.get(encryption.open_encryptor)
     await Publisher(process.require_bus(), source="/test", encryptor=encryptor).publish(*events)
 

@@ -19,7 +19,7 @@ from sixfold_functions.kms.access.call import Call, Caller, Change, OperationCon
 from sixfold_functions.kms.access.decision_cache import DecisionCache
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.keys import key_store
-from sixfold_functions.kms.operations import lifecycle, multi_region, table
+from sixfold_functions.kms.operations import lifecycle, replica_sync, table
 from sixfold_functions.shared.policy import document
 from sixfold_functions.shared.root_key import file_format
 
@@ -100,7 +100,7 @@ class Kms:
         """The result; what changed is in the ring."""
         outcome = table.run(self.call(principal or caller(), operation, parameters))
         assert bool(outcome.changes) <= table.OPERATIONS[operation].changes, "it said that it changes nothing"
-        for change in multi_region.propagate(self.store, outcome.changes):
+        for change in replica_sync.propagate(self.store, outcome.changes):
             self.store.apply(change)
         return outcome.result
 
@@ -130,7 +130,7 @@ class Kms:
             for region in self.store.list_regions()
             for change in lifecycle.find_due_changes(call._replace(region=region))
         ]
-        changes = multi_region.propagate(self.store, due)
+        changes = replica_sync.propagate(self.store, due)
         for change in changes:
             self.store.apply(change)
         return changes

@@ -26,7 +26,7 @@ from sixfold.machine.clock import SystemClock
 from sixfold.network import credentials, zones
 from sixfold.process import Process
 from sixfold_events.records.type_registry import TypeRegistry
-from sixfold_functions.kms.keys import epochs, key_store
+from sixfold_functions.kms.keys import domain_key_rotation, key_store
 from sixfold_functions.kms.operations import lifecycle
 from sixfold_functions.shared.root_key import file_format, replication, root_key, sync, vault
 from sixfold_functions.shared.root_key.root_key import Cost, RootKeyError
@@ -212,8 +212,8 @@ async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes
             fetch(home, zone, now_ms)
         now_ms += HOUR_MS
         for zone in data_dirs:  # only the home zone may act on it
-            await epochs.advance_rotation(
-                zone, kms.store, domain(zone), now_ms=now_ms, cutoff_ms=now_ms - epochs.GRACE_MS
+            await domain_key_rotation.advance_rotation(
+                zone, kms.store, domain(zone), now_ms=now_ms, cutoff_ms=now_ms - domain_key_rotation.GRACE_MS
             )
         for writing in data_dirs:
             blob = key_store.wrap_bytes(domain(writing), b"material", {}, os.urandom)
@@ -228,7 +228,9 @@ async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes
 
 
 def _rotate(data_dir: Path) -> None:
-    root_key.edit(data_dir, lambda root, clear: epochs.rotate_root(data_dir, root, clear, NOW_MS, os.urandom))
+    root_key.edit(
+        data_dir, lambda root, clear: domain_key_rotation.rotate_root(data_dir, root, clear, NOW_MS, os.urandom)
+    )
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build import logs
-from sixfold_functions.pipeline.source import definition
+from sixfold_functions.pipeline.source import pipeline_yaml
 from sixfold_functions.shared.stores import content_store
 
 BUILD = """\
@@ -183,8 +183,8 @@ async def test_what_pipeline_yaml_excludes_is_not_deployed(world: World) -> None
 )
 def test_a_deployment_takes_what_was_built_or_the_file_is_rejected(pipeline: str, text: str, expected: str) -> None:
     try:
-        *_, deploy = definition.parse(pipeline.encode(), "web", read_file=lambda _: text.encode()).iter_actions()
-    except definition.DocumentError as error:
+        *_, deploy = pipeline_yaml.parse(pipeline.encode(), "web", read_file=lambda _: text.encode()).iter_actions()
+    except pipeline_yaml.DocumentError as error:
         outcome = str(error)
     else:
         outcome = deploy.input_artifacts[0].name

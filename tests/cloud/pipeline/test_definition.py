@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sixfold_functions.pipeline.model import Declaration, Files
-from sixfold_functions.pipeline.source import definition, triggers
+from sixfold_functions.pipeline.source import pipeline_yaml, triggers
 
 GOOD = """\
 version: 1
@@ -36,7 +36,7 @@ stages:
 
 
 def parse(text: str) -> Declaration:
-    return definition.parse(text.encode(errors="replace"), "web")
+    return pipeline_yaml.parse(text.encode(errors="replace"), "web")
 
 
 def test_a_file_becomes_a_declaration_that_starts_with_its_commit() -> None:
@@ -86,7 +86,7 @@ def test_a_directory_in_paths_covers_its_files(pattern: str) -> None:
 )
 def test_a_mistake_is_reported_with_its_line(old: str, new: str, line: int, message: str) -> None:
     assert old in GOOD
-    with pytest.raises(definition.DocumentError) as raised:
+    with pytest.raises(pipeline_yaml.DocumentError) as raised:
         parse(GOOD.replace(old, new, 1))
     assert str(raised.value).startswith(f"pipeline.yaml:{line}: "), str(raised.value)
     assert message in str(raised.value)
@@ -95,7 +95,7 @@ def test_a_mistake_is_reported_with_its_line(old: str, new: str, line: int, mess
 @given(st.text(max_size=300), st.integers(0, len(GOOD)), st.integers(0, 40))
 def test_any_damage_gives_a_definition_or_a_message(noise: str, start: int, length: int) -> None:
     damaged = GOOD[:start] + noise + GOOD[start + length :]
-    with contextlib.suppress(definition.DocumentError):
+    with contextlib.suppress(pipeline_yaml.DocumentError):
         parse(damaged)
 
 
@@ -106,4 +106,4 @@ def test_the_documented_files_are_pipelines_and_a_matrix_runs_in_parallel() -> N
     assert parse(release).stages[1].actions[0].configuration == {"EntryPoint": "app.py", "Canary": "10m"}
     orders = [(action.name, action.run_order) for action in parse(complete).stages[1].actions]
     assert orders == [("test-3.11", 1), ("test-3.12", 1), ("package", 1), ("scan", 2), ("jenkins", 3)]
-    assert [key for key in definition._BUILD if f"{key}:" not in complete] == []
+    assert [key for key in pipeline_yaml._BUILD if f"{key}:" not in complete] == []

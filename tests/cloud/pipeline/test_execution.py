@@ -34,7 +34,7 @@ from sixfold_functions.pipeline.advance import execution, locks, requests
 from sixfold_functions.pipeline.advance.execution import PipelineStateMachine
 from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.model import Execution, Pipeline, Run, Work
-from sixfold_functions.pipeline.source import definition
+from sixfold_functions.pipeline.source import pipeline_yaml
 
 MAKE = "{name: make, category: Build, commands: [make], artifact: {}}"
 SHIP = "{name: ship, category: Deploy, application: web, group: production}"
@@ -52,7 +52,7 @@ class PipelineDriver:
     """One pipeline. Executions are named by their number, and runs by the name of their action or rule."""
 
     def __init__(self, text: str) -> None:
-        self.declaration = msgspec.json.encode(definition.parse(text.encode(), "web")).decode()
+        self.declaration = msgspec.json.encode(pipeline_yaml.parse(text.encode(), "web")).decode()
         self.machine = PipelineStateMachine(Pipeline(id=WEB, name="web"), None, {}, 0)
         self.ids = (f"id-{index}" for index in itertools.count())
 

@@ -20,7 +20,7 @@ from sixfold_functions.git.model import statuses
 from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.pipeline import client, handlers
 from sixfold_functions.pipeline.build import processes
-from sixfold_functions.pipeline.source import definition
+from sixfold_functions.pipeline.source import pipeline_yaml
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +113,7 @@ async def test_each_pull_request_gets_a_reason_and_only_the_destination_can_exem
 async def test_a_success_of_the_same_commit_elsewhere_does_not_count_also_for_a_pipeline_of_the_api(
     world: World,
 ) -> None:
-    declaration = json.loads(msgspec.json.encode(definition.parse(PULLS.encode(), "web"))) | {"name": "api"}
+    declaration = json.loads(msgspec.json.encode(pipeline_yaml.parse(PULLS.encode(), "web"))) | {"name": "api"}
     await world.harness.publish(
         PipelineDefined(pipeline=PipelineId("api"), change="create", declaration=json.dumps(declaration))
     )
@@ -168,7 +168,7 @@ async def amend(world: World, message: str) -> str:
 async def test_a_forced_push_that_stops_an_execution_starts_its_replacement_whatever_the_paths(world: World) -> None:
     text = f"mode: PARALLEL\n{PUSHES}"
     topic = "refs/heads/topic"
-    declaration = json.loads(msgspec.json.encode(definition.parse(text.encode(), "web"))) | {"name": "api"}
+    declaration = json.loads(msgspec.json.encode(pipeline_yaml.parse(text.encode(), "web"))) | {"name": "api"}
     declaration["roleArn"] = "arn:aws:iam::000000000000:role/api"
     await world.harness.publish(role("api", {"Action": "*", "Resource": "*"}, pipeline="api"))
     await world.harness.publish(

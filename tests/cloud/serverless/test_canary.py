@@ -21,13 +21,13 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import NEWLY_STUCK_RUNS, STUCK_RUNS, Counters
 from sixfold.testing import Harness, simulation
 from sixfold.topics import REPORTS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import pause
 from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.failures.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.workflows.functions import list_functions
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
-from sixfold_functions.serverless.canary import trial
+from sixfold_functions.serverless.canary import duration
 from sixfold_functions.serverless.canary.dead_letters import redrive
 from sixfold_functions.serverless.canary.planning import CanaryError, plan_canary, rank_numbers
 from sixfold_functions.serverless.canary.reports import Reports
@@ -97,7 +97,7 @@ async def test_a_canary_gets_a_partition_with_traffic_and_stops_where_dead_lette
         await plan_canary(process, stable, candidate, 1)
 
 
-@pytest.mark.parametrize(("reported_s", "tested_s"), [(range(1, 31), 30), ([1, 30], 1 + trial.STEP_S_MAX)])
+@pytest.mark.parametrize(("reported_s", "tested_s"), [(range(1, 31), 30), ([1, 30], 1 + duration.STEP_S_MAX)])
 def test_the_time_of_a_slow_observation_counts_as_far_as_workers_have_reported(
     reported_s: Iterable[int], tested_s: float
 ) -> None:
@@ -105,7 +105,7 @@ def test_the_time_of_a_slow_observation_counts_as_far_as_workers_have_reported(
         reports.add(replace(create_report(1, 1), reported_at_ms=1_000_000 + 1000 * at_s))
 
     reports = Reports({"old"})
-    period = trial.Trial(60, CanaryTime())
+    period = duration.Trial(60, CanaryTime())
     add_report(0)
     period.update("", 0, reports.reporting_s)
     for at_s in reported_s:
@@ -115,12 +115,12 @@ def test_the_time_of_a_slow_observation_counts_as_far_as_workers_have_reported(
 
 
 def test_only_the_time_counts_in_which_a_canary_is_watched_and_can_run() -> None:
-    period = trial.Trial(10, CanaryTime(tested_s=4))
+    period = duration.Trial(10, CanaryTime(tested_s=4))
     for now_s in (1000, 1001, 5000):  # the machine was suspended
         period.update("", now_s)
     for now_s in range(5001, 5101):
         period.update("it is paused", now_s)
-    assert period.time == CanaryTime(tested_s=5 + trial.STEP_S_MAX, lost_s=100, obstacle="it is paused")
+    assert period.time == CanaryTime(tested_s=5 + duration.STEP_S_MAX, lost_s=100, obstacle="it is paused")
     for now_s in range(5101, 5104):
         assert not period.is_over(has_caught_up=True)
         period.update("", now_s)
@@ -178,7 +178,7 @@ async def test_an_old_backlog_counts_as_traffic(process: Process, bus: Bus, name
 def test_the_default_canary_passes_without_events_but_not_with_unsuccessful_ones(
     canary: Sample, wait_s: int, ends_s: int, missing: str
 ) -> None:
-    period = trial.DefaultTrial(CanaryTime(), {"count": wait_s})
+    period = duration.DefaultTrial(CanaryTime(), {"count": wait_s})
     for now_s in range(ends_s + 1):
         assert not period.is_over(has_caught_up=True)
         period.update("", now_s)
@@ -273,7 +273,7 @@ def test_a_workflow_is_judged_by_its_steps(behavior: str, successes: int, failur
     async def report() -> ProcessMetricsReported:
         functions = list_functions(fulfil)
         async with Harness(events=[Order, *functions[1].event_classes]) as harness:
-            await runner.create_topics(harness.bus, functions)
+            await lifecycle.create_topics(harness.bus, functions)
             async with run_second_worker(harness, functions[0]), run_second_worker(harness, functions[1]) as owner:
                 await harness.publish(*(Order(order_id=str(number)) for number in range(5)))
                 await asyncio.sleep(20)

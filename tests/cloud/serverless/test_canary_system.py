@@ -19,7 +19,7 @@ from tests.support.records import create_topic
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.machine import clock as clocks
 from sixfold.worker.control import pause
-from sixfold_functions.serverless.canary import trial
+from sixfold_functions.serverless.canary import duration
 from sixfold_functions.serverless.canary.watch import Verdict, watch
 from sixfold_functions.serverless.model import Canary, CanaryTime, Comparison, Declaration
 
@@ -75,7 +75,7 @@ async def run_canary(
         await host.move_alias(
             stable, Canary(number=candidate.number, weight=0.3, partitions=(0,), stops_at_dead_letter=(function,))
         )
-        period = trial.Trial(canary_s, CanaryTime())
+        period = duration.Trial(canary_s, CanaryTime())
         return await watch(host.process, "shop", started_at_ms=started_at_ms, trial=period, on_progress=on_progress)
 
 
@@ -107,7 +107,7 @@ async def test_a_worse_canary_fails(
 async def test_a_canary_without_events_is_untested(
     host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "EVIDENCE_S", 0)
+    monkeypatch.setattr(duration, "EVIDENCE_S", 0)
     verdict = await run_canary(host, names, "os._exit(3)", first_used=1, canary_s=1)
     assert (verdict.is_untested, "waited in vain for 5 successful events" in verdict.reason) == (True, True)
 
@@ -130,12 +130,12 @@ async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried
 
     async def judge(obstacle: str | None = None) -> str:
         """Returns the verdict on a canary whose time is up. Its wait ends once the trial reports `obstacle`."""
-        monkeypatch.setattr(trial, "LOST_S_MAX", 100)
-        period = trial.Trial(0, CanaryTime())
+        monkeypatch.setattr(duration, "LOST_S_MAX", 100)
+        period = duration.Trial(0, CanaryTime())
 
         async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
             if obstacle is not None and obstacle in period.time.obstacle:
-                monkeypatch.setattr(trial, "LOST_S_MAX", 1)
+                monkeypatch.setattr(duration, "LOST_S_MAX", 1)
 
         verdict = await watch(host.process, "shop", started_at_ms=0, trial=period, on_progress=on_progress)
         return verdict.reason
@@ -166,8 +166,8 @@ async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary
     declarations = [Declaration(name=function, topics=(topic,))]
     stable, candidate = [await host.publish_version(source, declarations) for _ in range(2)]
     await host.release(stable, Canary(number=candidate.number, weight=0.5))
-    monkeypatch.setattr(trial, "LOST_S_MAX", 20)
-    period = trial.Trial(2, CanaryTime(), allow_untested=True)
+    monkeypatch.setattr(duration, "LOST_S_MAX", 20)
+    period = duration.Trial(2, CanaryTime(), allow_untested=True)
     verdict = await watch(host.process, "shop", started_at_ms=0, trial=period, on_progress=lambda _: asyncio.sleep(0))
     assert verdict.reason == ""
 

@@ -332,7 +332,7 @@ async def test_a_worker_that_finds_no_bus_at_its_start_has_not_crashed(shop: Sho
     prelude = """
 from unittest import mock
 from sixfold.bus.base import BusUnavailableError
-mock.patch("sixfold.worker.runner.create_client_topics", side_effect=BusUnavailableError("no leader")).start()
+mock.patch("sixfold.worker.lifecycle.create_client_topics", side_effect=BusUnavailableError("no leader")).start()
 """
     await shop.host.move_alias(await shop.publish_version("one", prelude))
     status = await shop.host.wait_for(shop.function, lambda status: any(worker.reason for worker in status.workers))

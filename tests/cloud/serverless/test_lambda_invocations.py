@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.failures import dead_letters
 from sixfold_functions.aws_lambda.topics import ASYNC_BYTES_MAX
 from sixfold_functions.serverless import handlers
@@ -39,7 +39,7 @@ THROTTLED = "TooManyRequestsException"
 
 @pytest.fixture
 async def cloud(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cloud]:
-    monkeypatch.setattr(runner, "INTERVAL_S", 0.2)
+    monkeypatch.setattr(lifecycle, "INTERVAL_S", 0.2)
     async with open_cloud(tmp_path) as cloud:
         yield cloud
 

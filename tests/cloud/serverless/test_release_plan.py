@@ -11,7 +11,7 @@ from tests.framework.cli.commands import Sixfold
 from tests.support.examples import seeds
 
 from sixfold.errors import UsageError
-from sixfold_functions.pipeline.source import definition
+from sixfold_functions.pipeline.source import pipeline_yaml
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE, VERSIONS, Catalog
 from sixfold_functions.serverless.model import (
@@ -123,8 +123,8 @@ def test_the_command_says_why_it_cannot_release(tmp_path: Path, options: tuple[s
 )
 def test_an_invalid_release_in_a_pipeline_is_rejected_with_its_line(keys: str) -> None:
     text = f"version: 1\nstages:\n- name: release\n  actions:\n  - {{name: release, category: Deploy, {keys}}}\n"
-    with pytest.raises(definition.DocumentError, match=r"pipeline\.yaml.*5"):
-        definition.parse(text.encode(), "shop", "main")
+    with pytest.raises(pipeline_yaml.DocumentError, match=r"pipeline\.yaml.*5"):
+        pipeline_yaml.parse(text.encode(), "shop", "main")
 
 
 def test_a_busy_function_does_not_hide_that_the_canary_of_another_had_no_events() -> None:

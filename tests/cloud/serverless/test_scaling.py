@@ -18,10 +18,10 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, 
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.testing import simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.workflows.functions import build_functions
 from sixfold_events.records.type_registry import TypeRegistry
-from sixfold_functions.serverless.host.scaling import Scaler, is_behind
+from sixfold_functions.serverless.host.worker_count import Scaler, is_behind
 from sixfold_functions.serverless.load import Load
 from sixfold_functions.serverless.sandboxed.load_monitor import report_load
 
@@ -145,10 +145,10 @@ async def collect_loads(functions: list[AnyFunction], numbers: list[int], direct
         classes = [cls for declared in functions for cls in (*declared.on, *declared.emits)]
         process = Process(name="worker", data_dir=directory, registry=TypeRegistry(classes), clock=clock, bus=bus)
         stack.push_async_callback(process.resources.close)
-        await runner.create_topics(bus, functions)
+        await lifecycle.create_topics(bus, functions)
         await Publisher(bus, source="/test", clock=clock).publish(*(Job(number=number) for number in numbers))
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(runner.run_functions(process, functions, stopping=process.stopping, tunes_gc=False))
+            tasks.create_task(lifecycle.run_functions(process, functions, stopping=process.stopping, tunes_gc=False))
             reporting = tasks.create_task(report_load(process, functions[-1].name, add))
             await asyncio.sleep(10)
             reporting.cancel()

@@ -31,7 +31,7 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.state import rows, timer_store
 from sixfold.testing import simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import pause, settings
 from sixfold.workflows.functions import list_functions
 from sixfold_events.records.type_registry import TypeRegistry
@@ -193,7 +193,7 @@ class TaskWorker:
         async with self._system.open_process(f"{name}.{self.slot}") as process, asyncio.TaskGroup() as tasks:
             process.topology = self._system.topology
             reports = tasks.create_task(report_load(process, name, self._receive))
-            await runner.run_functions(
+            await lifecycle.run_functions(
                 process,
                 [process.topology.functions[name]],
                 stopping=self._stopping,

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from sixfold.telemetry.metrics import BOUNDS_S, CANARY_INTERVAL_S
-from sixfold_functions.serverless.canary.trial import Trial
+from sixfold_functions.serverless.canary.duration import Trial
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
 from sixfold_functions.serverless.model import CanaryTime
 

@@ -25,7 +25,7 @@ from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import Harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import DEFAULT
 from sixfold.worker.failures import dead_letters
 from sixfold_functions.aws_lambda import event_source_mappings, members
@@ -222,7 +222,7 @@ async def test_a_mapping_runs_and_follows_its_changes(served: LambdaGateway) -> 
         await eventually(lambda: numbers() == [2, 3], "both records that the filter lets through were handled")
         assert {call["name"] for call in read_messages()} == {"worked"}
         group = mapping["SelfManagedKafkaEventSourceConfig"]["ConsumerGroupId"]
-        counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+        counters = (await served.process.resources.get(lifecycle.RunningFunctions)).counters
         await eventually(
             lambda: any(counter.function == group and counter.attempts for counter in counters), "it is reported"
         )
@@ -333,10 +333,10 @@ async def test_a_mapping_that_cannot_start_reports_the_reason_and_is_retried(
     await served.bus.publish([order(1)])
     monkeypatch.setattr(event_source_mappings, "RETRY_DELAY_S", 0.05)
     await served.call(CREATE, FunctionName="worked", **BODY)
-    counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+    counters = (await served.process.resources.get(lifecycle.RunningFunctions)).counters
     async with run_mappings(served):
         with monkeypatch.context() as patch:
-            patch.setattr(runner.FunctionRunner, "run", mock.AsyncMock(side_effect=OSError("no space")))
+            patch.setattr(lifecycle.FunctionRunner, "run", mock.AsyncMock(side_effect=OSError("no space")))
             await eventually(lambda: counters and "OSError: no space" in counters[0].halted, "its state has the error")
         await eventually(read_messages, "it handles the record")
         assert not counters[0].halted
@@ -344,9 +344,9 @@ async def test_a_mapping_that_cannot_start_reports_the_reason_and_is_retried(
 
 async def test_a_halted_mapping_stays_in_the_reports(served: LambdaGateway, monkeypatch: pytest.MonkeyPatch) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
-    monkeypatch.setattr(runner, "Worker", worker := mock.Mock(side_effect=DeclarationError("no module")))
+    monkeypatch.setattr(lifecycle, "Worker", worker := mock.Mock(side_effect=DeclarationError("no module")))
     await served.call(CREATE, FunctionName="worked", **BODY)
     async with run_mappings(served):
         await eventually(lambda: worker.called, "it halts")
-        counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+        counters = (await served.process.resources.get(lifecycle.RunningFunctions)).counters
         assert [counter.halted for counter in counters] == ["no module"]

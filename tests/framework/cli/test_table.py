@@ -17,11 +17,11 @@ import sys
 from decimal import Decimal
 
 from sixfold import App, Context, Event, Sliding, TableSpec, TimeOrder, Tumbling, function
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.event_time import coordinator
 
 if "pytest" not in sys.modules:  # only in the processes of `sixfold run`, which then report their status sooner
-    runner.INTERVAL_S = coordinator.WAITING_REPORT_S = 1.0
+    lifecycle.INTERVAL_S = coordinator.WAITING_REPORT_S = 1.0
 
 
 class Sale(Event, topic="sales", key="shop"):

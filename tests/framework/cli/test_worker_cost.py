@@ -19,7 +19,7 @@ from sixfold.capability import Capability, CapabilityError
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import run
 from sixfold.testing import Harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 
 APP = """
 import json, os, signal, sys
@@ -92,6 +92,6 @@ async def test_replies_and_workflows_do_not_wait_for_further_events() -> None:
 async def test_installed_functions_do_not_wait_for_further_events(is_installed: bool) -> None:
     catalog = load_catalog(only=["kms"])
     selected = tuple(catalog.functions.values()) if is_installed else (function(on=Order)(handle),)
-    with mock.patch.object(runner, "run_functions") as run_functions:
+    with mock.patch.object(lifecycle, "run_functions") as run_functions:
         await run._run_worker(selected, catalog, mock.Mock(), mock.Mock(resources=mock.AsyncMock()), run_all=False)
     assert (run_functions.call_args.kwargs["settings"].fetch_interval_s == 0) == is_installed

@@ -27,7 +27,7 @@ from sixfold.dashboard import panel, panels, records
 from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.event_time import coordinator
 from sixfold.worker.ordering import blockers
 from sixfold_events.records.type_registry import TypeRegistry
@@ -111,7 +111,7 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
     monkeypatch.setattr(coordinator, "WAITING_REPORT_S", 0.1)
     location = buses.BusLocation("embedded:", tmp_path)
     async with run_kms(location) as system, buses.open_bus(location) as bus:
-        await runner.create_topics(bus, [book, total])
+        await lifecycle.create_topics(bus, [book, total])
         registry = TypeRegistry([Sold, Booked])
         topology = Topology([book, total])
         own = Process(name="total", data_dir=tmp_path, registry=registry, bus=bus, topology=topology)
@@ -141,7 +141,7 @@ async def test_the_key_that_events_wait_behind_is_shown(tmp_path: Path, monkeypa
     monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
     location = buses.BusLocation("embedded:", tmp_path)
     async with run_kms(location) as system, buses.open_bus(location) as bus:
-        await runner.create_topics(bus, [deliver])
+        await lifecycle.create_topics(bus, [deliver])
         own = Process(name="deliver", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
         token = sign_token(system)
 
@@ -160,11 +160,11 @@ async def test_the_newest_error_stands_beside_its_key_without_a_log_file(tmp_pat
     async def deliver(sold: Sold, ctx: Context) -> None:
         raise ConnectionError("connection refused") if ctx.attempt == 1 else ValueError("account is [/b] locked")
 
-    monkeypatch.setattr(runner, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(lifecycle, "INTERVAL_S", 0.1)
     monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
     location = buses.BusLocation("embedded:", tmp_path)
     async with run_kms(location) as system, buses.open_bus(location) as bus:
-        await runner.create_topics(bus, [deliver])
+        await lifecycle.create_topics(bus, [deliver])
         own = Process(name="deliver", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
         token = sign_token(system)
 
@@ -199,7 +199,7 @@ async def test_all_dead_letters_are_counted_and_grouped(tmp_path: Path, monkeypa
     monkeypatch.setattr(panels, "CACHE_TTL_S", 0.1)
     location = buses.BusLocation("embedded:", tmp_path)
     async with run_kms(location) as system, buses.open_bus(location) as bus:
-        await runner.create_topics(bus, [reject])
+        await lifecycle.create_topics(bus, [reject])
         own = Process(name="reject", data_dir=tmp_path, registry=TypeRegistry([Sold]), bus=bus)
         publisher = Publisher(bus, source="/test")
         token = sign_token(system)

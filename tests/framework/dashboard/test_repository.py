@@ -14,7 +14,7 @@ from tests.support import buses
 
 from sixfold.dashboard.blocks import Document, Element, Source, Span, link
 from sixfold_functions.git import client
-from sixfold_functions.git.file_browser import last_commits, renderer, rendering
+from sixfold_functions.git.file_browser import last_commits, renderer, renderer_client
 from sixfold_functions.git.file_browser.job import Job
 
 ROOT = link("web", "repositories", name="web", ref="topic/one")
@@ -93,11 +93,11 @@ async def test_a_renderer_ends_at_its_limits(tmp_path: Path, monkeypatch: pytest
     text = "x = 1\n" * 3000
     jobs = [create_job(text, "a.py", **limits) for limits in ({}, {"cpu_s_max": 0.001}, {"output_bytes_max": 1000})]
     async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
-        results = await asyncio.gather(*(rendering.render(system.process, job) for job in jobs))
+        results = await asyncio.gather(*(renderer_client.render(system.process, job) for job in jobs))
         assert [result is not None for result in results] == [True, False, False]
-        monkeypatch.setattr(rendering, "_COMMAND", ("sleep", "600"))
-        monkeypatch.setattr(rendering, "TIMEOUT_S", 0.2)
-        assert await rendering.render(system.process, jobs[0]) is None
+        monkeypatch.setattr(renderer_client, "_COMMAND", ("sleep", "600"))
+        monkeypatch.setattr(renderer_client, "TIMEOUT_S", 0.2)
+        assert await renderer_client.render(system.process, jobs[0]) is None
 
 
 def generate_history(generator: random.Random, count: int) -> bytes:

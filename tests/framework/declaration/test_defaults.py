@@ -37,7 +37,7 @@ from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.errors import DeclarationError
 from sixfold.state import row_types
 from sixfold.testing import Harness, simulation
-from sixfold.worker.takeover import changes
+from sixfold.worker.takeover import declaration_check
 
 
 class Visit(Event, type="defaults.visit", key="page", format="json"):
@@ -271,7 +271,7 @@ async def test_a_change_that_leaves_events_out_of_the_state_is_reported(
     async with Harness(declare(), events=[Left], topics=ONE_PARTITION, data_dir=tmp_path) as harness:
         await harness.publish(Visit(page="a"), Left(page="a"))
         await harness.until_idle()
-        of_release = await changes.check_tables(harness.process, declare(**change))
+        of_release = await declaration_check.check_tables(harness.process, declare(**change))
     with structlog.testing.capture_logs() as lines:
         for _ in range(2):
             async with Harness(declare(**change), topics=ONE_PARTITION, data_dir=tmp_path) as harness:

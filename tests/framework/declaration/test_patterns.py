@@ -17,7 +17,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS as DEFAULT_LIMITS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import topic_monitor
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -57,9 +57,9 @@ async def test_a_pattern_skips_the_topics_of_another_application_s_function(
     await bus.create_topics([TopicSpec(name=f"{name}.in", partitions=1)])
     await bus.publish([NewRecord(f"{name}.in", b'{"id": "%b"}' % key, key) for key in (b"good", b"bad")])
     process = Process(name="test", data_dir=tmp_path / "pay", registry=TypeRegistry([]), bus=bus)
-    await runner.create_topics(bus, [declared])
+    await lifecycle.create_topics(bus, [declared])
     assert await list_sources(bus, f"{name}.*") == {f"{name}.in"}
-    task = asyncio.create_task(runner.run_functions(process, [declared], stopping=process.stopping, tunes_gc=False))
+    task = asyncio.create_task(lifecycle.run_functions(process, [declared], stopping=process.stopping, tunes_gc=False))
 
     async def has_dead_letter() -> bool:
         return (await bus.offsets(TopicPartition(f"{name}.dlq", 0))).end > 0

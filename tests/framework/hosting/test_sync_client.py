@@ -27,7 +27,7 @@ from sixfold.client.async_client import RequestTimeoutError
 from sixfold.client.sync_client import ClientTimeoutError
 from sixfold.errors import UsageError
 from sixfold.testing import SyncHarness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 ROOT = Path(__file__).parents[3]
@@ -48,7 +48,7 @@ async def shop(
 
 async def create_topics(shop: Shop, bus_location: buses.BusLocation) -> None:
     async with buses.open_bus(bus_location) as bus:
-        await runner.create_topics(bus, shop.app.functions, events=shop.app.event_classes)
+        await lifecycle.create_topics(bus, shop.app.functions, events=shop.app.event_classes)
 
 
 async def read_numbers(shop: Shop, bus: Bus) -> list[int]:

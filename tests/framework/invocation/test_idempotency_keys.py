@@ -14,7 +14,7 @@ from sixfold.operations import rewind
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold.worker.failures.dead_letters import DeadLetters
-from sixfold.worker.runner import run_functions
+from sixfold.worker.lifecycle import run_functions
 from sixfold_events.records.type_registry import TypeRegistry
 
 

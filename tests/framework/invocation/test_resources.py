@@ -25,7 +25,7 @@ from sixfold.invocation.resources import ResourceError, UndeclaredResourceError
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS
-from sixfold.worker.runner import run_functions
+from sixfold.worker.lifecycle import run_functions
 
 
 class Used(Event, topic="resources.used"):

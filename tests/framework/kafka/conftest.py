@@ -17,7 +17,7 @@ from sixfold.bus.kafka.client.raw_protocol import ProduceRequest, ProduceRespons
 from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 
@@ -27,7 +27,7 @@ async def working(
 ) -> AsyncIterator[asyncio.Task[None]]:
     """Runs functions in this process. The task ends within the block only with an error."""
     process = Process(name="test", data_dir=data_dir, registry=TypeRegistry(events), bus=bus)
-    task = asyncio.create_task(runner.run_functions(process, functions, stopping=process.stopping))
+    task = asyncio.create_task(lifecycle.run_functions(process, functions, stopping=process.stopping))
     try:
         yield task
     finally:

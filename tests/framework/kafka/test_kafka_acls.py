@@ -22,7 +22,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 APP = ("--app", "tests.support.acl_app:app")
@@ -97,7 +97,7 @@ async def run_as_own_user(cluster: Cluster, declared: AnyFunction, directory: Pa
         process.topology = Topology(acl_app.app.functions)
         ready = asyncio.Event()
         task = asyncio.create_task(
-            runner.run_functions(process, [declared], stopping=process.stopping, ready=ready.set)
+            lifecycle.run_functions(process, [declared], stopping=process.stopping, ready=ready.set)
         )
         try:
             await waiting.eventually(lambda: ready.is_set() or task.done(), "the function has started")

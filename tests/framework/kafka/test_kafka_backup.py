@@ -21,7 +21,7 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import errors
-from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_exporter
+from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, export_format, open_exporter
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin as kafka_admin
 from sixfold.bus.kafka import offsets
@@ -75,7 +75,7 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     system: System, cluster: buses.BusLocation, names: naming.Names, producer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With gaps from retention, compaction and transactions, and with a table that is ahead of its group's offset."""
-    monkeypatch.setattr(changes, "PAGE_BYTES", 300)
+    monkeypatch.setattr(export_format, "PAGE_BYTES", 300)
     monkeypatch.setattr(importer, "CHUNK_RECORDS", 3)
     monkeypatch.setattr(importer, "FILLERS_MAX", 7)
     bus = system.bus

@@ -32,7 +32,7 @@ from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.failures.dead_letters import DeadLetters, parse_dead_letter
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -66,10 +66,12 @@ async def topics(kafka: Bus) -> AsyncIterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def running(bus: Bus, tmp_path: Path, *functions: AnyFunction) -> AsyncIterator[Sequence[runner.FunctionRunner]]:
+async def running(
+    bus: Bus, tmp_path: Path, *functions: AnyFunction
+) -> AsyncIterator[Sequence[lifecycle.FunctionRunner]]:
     process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Order, Bill]), bus=bus)
-    await runner.create_topics(bus, functions)
-    runs = [runner.FunctionRunner(declared, process) for declared in functions]
+    await lifecycle.create_topics(bus, functions)
+    runs = [lifecycle.FunctionRunner(declared, process) for declared in functions]
     tasks = [asyncio.create_task(run.run(process.stopping)) for run in runs]
     try:
         yield runs

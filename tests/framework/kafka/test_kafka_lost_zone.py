@@ -15,7 +15,7 @@ from tests.support.zones import NAMES, Zones, run_zones
 
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.machine.clock import SystemClock
 
@@ -45,7 +45,7 @@ async def use_each_partition(bus: Bus, topic: str, value: bytes) -> None:
 async def test_no_client_waits_for_a_timeout_at_a_silent_broker(
     zones: Zones, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "set_tcp_timeouts", lambda _: None)
+    monkeypatch.setattr(client_lifecycle, "set_tcp_timeouts", lambda _: None)
     settings = KafkaSettings(request_timeout_s=NEVER_S, publish_timeout_s=NEVER_S, leader_timeout_s=NEVER_S, rack="b")
     bus = KafkaBus(zones.bus_url.removeprefix("kafka://"), data_dir=tmp_path, clock=SystemClock(), settings=settings)
     with zones["b"].network():

@@ -19,7 +19,7 @@ from sixfold import Context, Event, Publisher, function
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.failures import dead_letters
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -78,7 +78,7 @@ async def run_functions(bootstrap: str, directory: Path, functions: Sequence[Any
     async with open_bus(f"kafka://{bootstrap}", data_dir=directory, threaded=True) as bus:
         await bus.create_topics([TopicSpec(name=cls.__event__.topic, partitions=2) for cls in EVENTS])
         process = Process(name="test", data_dir=directory, registry=TypeRegistry(EVENTS), bus=bus)
-        task = asyncio.create_task(runner.run_functions(process, functions, stopping=process.stopping))
+        task = asyncio.create_task(lifecycle.run_functions(process, functions, stopping=process.stopping))
         try:
             yield bus
         finally:

@@ -28,7 +28,7 @@ from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import WorkerSettings
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -107,11 +107,11 @@ def shipping(name: str, delivery: Delivery, *, has_table: bool) -> AnyFunction:
 
 
 @contextlib.asynccontextmanager
-async def running(bootstrap: str, data_dir: Path, declared: AnyFunction) -> AsyncIterator[runner.FunctionRunner]:
+async def running(bootstrap: str, data_dir: Path, declared: AnyFunction) -> AsyncIterator[lifecycle.FunctionRunner]:
     async with open_bus(bootstrap, data_dir) as bus:
         process = Process(name="test", data_dir=data_dir, registry=TypeRegistry([Order, Parcel]), bus=bus)
-        await runner.create_topics(bus, [declared])
-        function_runner = runner.FunctionRunner(declared, process, settings=WorkerSettings(stuck_s=LIMIT_S))
+        await lifecycle.create_topics(bus, [declared])
+        function_runner = lifecycle.FunctionRunner(declared, process, settings=WorkerSettings(stuck_s=LIMIT_S))
         task = asyncio.create_task(function_runner.run(process.stopping))
         try:
             yield function_runner

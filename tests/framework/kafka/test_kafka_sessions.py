@@ -14,13 +14,13 @@ from tests.support.records import create_topic
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusRejectedError, FatalBusError, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection, pool, session_timeout, settings
+from sixfold.bus.kafka.client import client_lifecycle, pool, session_timeout, settings
 
 pytestmark = pytest.mark.kafka
 
 
 def test_the_shortest_session_has_three_heartbeats() -> None:
-    assert settings.SESSION_TIMEOUT_S_MIN >= 3 * connection.HEARTBEAT_MAX_S
+    assert settings.SESSION_TIMEOUT_S_MIN >= 3 * client_lifecycle.HEARTBEAT_MAX_S
 
 
 async def test_a_session_timeout_that_the_brokers_reject_names_the_setting(

@@ -34,7 +34,7 @@ from sixfold.bus.kafka.client.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import DEFAULT
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -310,7 +310,9 @@ async def start(bus: Bus, directory: Path, names: naming.Names, **options: Any) 
     declared = function(name=names("f"), on=on, emits=output, timers=True, **options)(count_later)
     process = Process(name=names("f"), data_dir=directory, registry=TypeRegistry([source, output]), bus=bus)
     settings = dataclasses.replace(DEFAULT, topics_s=0.05)
-    task = asyncio.create_task(runner.run_functions(process, [declared], stopping=process.stopping, settings=settings))
+    task = asyncio.create_task(
+        lifecycle.run_functions(process, [declared], stopping=process.stopping, settings=settings)
+    )
     await bus.publish([create_record(source(key="a"), source="/test", clock=waiting.CLOCK)])
     await read_records(bus, names("out"), 1)
     return process, task
@@ -341,7 +343,7 @@ async def test_undeclared_timers_stop_a_function_and_create_no_changelog(
 
     process = Process(name=names("f"), data_dir=tmp_path, registry=TypeRegistry([source, output]), bus=kafka)
     with pytest.raises(DeclarationError, match="add timers=True"):
-        await runner.run_functions(process, [undeclared], stopping=asyncio.Event())
+        await lifecycle.run_functions(process, [undeclared], stopping=asyncio.Event())
     assert await kafka.count_table_partitions(names("f"), "sixfold-timers") == 0
 
 

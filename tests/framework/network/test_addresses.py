@@ -15,7 +15,7 @@ import pytest
 
 from sixfold import errors
 from sixfold.bus import open_bus
-from sixfold.bus.kafka.client import aiokafka_internals, connection
+from sixfold.bus.kafka.client import aiokafka_internals, client_lifecycle
 from sixfold.bus.kafka.client import settings as kafka_settings
 from sixfold.network.tls import settings as tls_settings
 from sixfold.schema_registry import settings as registry_settings
@@ -43,7 +43,7 @@ def resolve_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
 async def check_advertised(monkeypatch: pytest.MonkeyPatch, host: str, port: int) -> None:
     cluster = SimpleNamespace(brokers=lambda: [SimpleNamespace(host=host, port=port)])
     monkeypatch.setattr(aiokafka_internals, "get_network_client", lambda client: SimpleNamespace(cluster=cluster))
-    await connection.check_advertised("bootstrap:9092", None, NEVER_S)
+    await client_lifecycle.check_advertised("bootstrap:9092", None, NEVER_S)
 
 
 async def test_a_broker_at_the_second_address_of_its_name_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +54,7 @@ async def test_a_broker_at_the_second_address_of_its_name_is_accepted(monkeypatc
 
 async def test_a_broker_that_advertises_an_ipv6_address_is_probed_at_its_port(monkeypatch: pytest.MonkeyPatch) -> None:
     probe = mock.AsyncMock()
-    monkeypatch.setattr(connection, "probe_broker", probe)
+    monkeypatch.setattr(client_lifecycle, "probe_broker", probe)
     await check_advertised(monkeypatch, "2001:db8::1", 9093)
     assert probe.call_args.args[0] == "[2001:db8::1]:9093"
 
@@ -83,13 +83,15 @@ async def test_a_probe_reports_the_best_address(
     resolve_to(monkeypatch, *addresses)
     monkeypatch.setattr(asyncio, "open_connection", open_connection)
     timeout_s = NEVER_S if expected is None else 0.01
-    [result] = await asyncio.gather(connection.probe_broker("kafka:9092", timeout_s, NEVER_S), return_exceptions=True)
+    [result] = await asyncio.gather(
+        client_lifecycle.probe_broker("kafka:9092", timeout_s, NEVER_S), return_exceptions=True
+    )
     assert result is None if expected is None else isinstance(result, expected)
 
 
 async def test_an_invalid_advertised_name_is_not_reachable() -> None:
     with pytest.raises(socket.gaierror):
-        await connection.probe_broker("kafka..example:9092", 1, 1)
+        await client_lifecycle.probe_broker("kafka..example:9092", 1, 1)
 
 
 @pytest.mark.parametrize(

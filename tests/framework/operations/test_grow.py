@@ -36,10 +36,10 @@ from sixfold.operations.tables import exporting
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness, simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import pause
 from sixfold.worker.failures.dead_letters import DeadLetters
-from sixfold.worker.timers.rounds import UpstreamMonitor
+from sixfold.worker.timers.upstream_monitor import UpstreamMonitor
 from sixfold_events.records.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity
@@ -90,11 +90,11 @@ class Shop:
         return Process(name="test", data_dir=self.directory, registry=registry, bus=self.bus, topology=topology)
 
     @contextlib.asynccontextmanager
-    async def run(self, declared: AnyFunction) -> AsyncIterator[list[runner.FunctionRunner]]:
+    async def run(self, declared: AnyFunction) -> AsyncIterator[list[lifecycle.FunctionRunner]]:
         process = self.create_process(declared)
-        await runner.create_topics(self.bus, [declared])
+        await lifecycle.create_topics(self.bus, [declared])
         functions = process.topology.functions.values()
-        runners = [runner.FunctionRunner(member, process, settings=SETTINGS) for member in functions]
+        runners = [lifecycle.FunctionRunner(member, process, settings=SETTINGS) for member in functions]
         tasks = [asyncio.create_task(function_runner.run(process.stopping)) for function_runner in runners]
         try:
             yield runners
@@ -173,7 +173,7 @@ async def test_a_growth_that_ends_after_any_step_is_repeated(step: str, tmp_path
             await eventually(lambda: len(shop.numbers) == len(SHOPS), "the first sales are handled")
         await bus.alter_topic(TopicSpec(name=shop.topic, partitions=3))
         await shop.publish(1, 3)
-        await runner.create_topics(bus, [after])  # with three partitions
+        await lifecycle.create_topics(bus, [after])  # with three partitions
         await pause.create_compacted_topic(bus, topics.build_pause_spec(shop.name))
         await pause.create_compacted_topic(bus, topics.build_pause_spec(shop.name + key_by.SUFFIX))
         failing: Any = wrapped.WrappedBus(bus, commit=call_and_fail)

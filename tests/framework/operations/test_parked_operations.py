@@ -30,7 +30,7 @@ from sixfold.operations.tables import exporting
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker.control import pause
 from sixfold.worker.failures.dead_letters import DeadLetters
-from sixfold.worker.takeover import changes
+from sixfold.worker.takeover import declaration_check
 from sixfold_functions.serverless.canary import watch
 from sixfold_functions.serverless.sandboxed.checks import continuity
 from sixfold_functions.serverless.sandboxed.checks.protocol import Manifest
@@ -194,7 +194,7 @@ async def test_a_release_refuses_an_ordering_that_cannot_finish_parked_keys(orde
     async with live.open_harness(data_dir=tmp_path) as harness:
         assert "keys of calls:0 are parked" in await check_release(harness, new.function, live=live.function)
         assert not await check_release(harness, live.function, live=live.function)
-    with pytest.raises(changes.IncompatibleChangeError, match="keys of calls:0 are parked"):
+    with pytest.raises(declaration_check.IncompatibleChangeError, match="keys of calls:0 are parked"):
         async with new.open_harness(data_dir=tmp_path) as harness:
             await harness.until_idle()
 
@@ -251,7 +251,7 @@ async def test_a_growth_keeps_parked_keys(tmp_path: Path) -> None:
         await harness.bus.alter_topic(topic)
         await grow.grow(harness.process, customers.function, 2)
         await pause.resume(harness.bus, "count")
-    with pytest.raises(changes.IncompatibleChangeError, match=r'are parked.*run count with ordering="key"'):
+    with pytest.raises(declaration_check.IncompatibleChangeError, match=r'are parked.*run count with ordering="key"'):
         async with Customers(key_by={Call: "customer"}, ordering="time").open_harness(
             data_dir=tmp_path, topics=[topic]
         ) as harness:

@@ -29,7 +29,7 @@ from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.state import timers
 from sixfold.testing import LIMITS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import pause
 from sixfold.worker.failures import dead_letters
 from sixfold.worker.takeover import truncated_inputs
@@ -93,7 +93,7 @@ class Shop:
         registry = TypeRegistry([*self.types, *self.inputs])
         process = Process(name=machine, data_dir=self.directory / machine, registry=registry, bus=bus or self.bus)
         settings = dataclasses.replace(SETTINGS, topics_s=topics_s)
-        function_runner = runner.FunctionRunner(self.function, process, settings=settings)
+        function_runner = lifecycle.FunctionRunner(self.function, process, settings=settings)
         task = asyncio.create_task(function_runner.run(process.stopping))
         try:
             yield
@@ -103,7 +103,7 @@ class Shop:
         assert (function_runner.crash, function_runner.bug) == (None, None)
 
     async def create_topics(self) -> None:
-        await runner.create_topics(self.bus, [self.function], [TopicSpec(name=self.topic, partitions=2)])
+        await lifecycle.create_topics(self.bus, [self.function], [TopicSpec(name=self.topic, partitions=2)])
 
     async def publish(self, times: int) -> None:
         """Publishes `times` events for each of the keys a (partition 0) and d (partition 1)."""

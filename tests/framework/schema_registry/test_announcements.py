@@ -26,7 +26,7 @@ from sixfold.operations.replay import invoke
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing import Harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.formats import avro, canonical
 from sixfold_events.records import cloudevents
 from sixfold_events.records.type_registry import TypeRegistry
@@ -161,7 +161,9 @@ async def by_invocation(process: Process) -> None:
 
 async def by_function(process: Process) -> None:
     ready = asyncio.Event()
-    running = asyncio.create_task(runner.run_functions(process, [emitting], stopping=process.stopping, ready=ready.set))
+    running = asyncio.create_task(
+        lifecycle.run_functions(process, [emitting], stopping=process.stopping, ready=ready.set)
+    )
     await ready.wait()
     process.stopping.set()
     await running
@@ -180,7 +182,7 @@ async def test_every_publisher_announces_its_schemas(
     publish: Callable[[Process], Awaitable[None]], types: set[str], tmp_path: Path
 ) -> None:
     async with open_bus("embedded:", data_dir=tmp_path) as bus:
-        await runner.create_topics(bus, [emitting])
+        await lifecycle.create_topics(bus, [emitting])
         registry = TypeRegistry([Car, Washed, Price, RequestFailed])
         process = Process(name="test", data_dir=tmp_path, registry=registry, bus=bus)
         await publish(process)

@@ -36,7 +36,7 @@ from sixfold.state import queries
 from sixfold.state.partitioners import Partitioners
 from sixfold.testing import Harness
 from sixfold.topics import REPLIES
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.takeover import key_by_offsets
 from sixfold.workflows import inbox
 
@@ -200,7 +200,7 @@ async def test_key_by_waits_until_the_version_without_it_has_stopped(names: nami
         await run_until(shop, shop.declare(), 0)
         await sell(shop, 1, PARTITIONERS["murmur2"])
         await shop.read_error(shop.declare())
-        await runner.create_topics(bus, [after])
+        await lifecycle.create_topics(bus, [after])
         async with bus.subscribe(shop.name, [shop.topic]):
             with pytest.raises(BusUnavailableError, match="when its previous version has stopped"):
                 await key_by_offsets.check_and_move(shop.create_process(after), after)
@@ -318,7 +318,7 @@ async def test_confluent_kafka_and_sixfold_share_a_topic_with_their_defaults(
 ) -> None:
     shop = Shop(bus, names, tmp_path)
     declared = shop.declare()
-    await runner.create_topics(bus, [declared])
+    await lifecycle.create_topics(bus, [declared])
     partitions = await asyncio.to_thread(produce, kafka_bootstrap, shop.topic, 0)
     with structlog.testing.capture_logs() as logs:
         positions = await Publisher(bus, source="/test").publish(*(shop.sale(shop=name, number=1) for name in SHOPS))

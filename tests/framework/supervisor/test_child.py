@@ -29,12 +29,12 @@ from sixfold.supervisor import (
     function_processes,
     member_names,
     plan,
-    startup,
+    startup_values,
     supervisor_channel,
 )
-from sixfold.supervisor.base import Supervisor
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, RestartPolicy
 from sixfold.supervisor.plan import ProcessSpec
+from sixfold.supervisor.process_manager import Supervisor
 from sixfold.worker.control import settings
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -74,7 +74,7 @@ async def run_child(tmp_path: Path, *command: str, **options: Any) -> AsyncItera
 BLOCKS_ONCE = """
 import asyncio, sys, threading
 from pathlib import Path
-from sixfold.supervisor import entrypoint, supervisor_channel, startup
+from sixfold.supervisor import entrypoint, supervisor_channel, startup_values
 from sixfold_events.records.type_registry import TypeRegistry
 
 supervisor_channel.HEARTBEAT_INTERVAL_S = {alive_s}
@@ -187,7 +187,7 @@ async def test_a_failing_listener_does_not_stop_restarts(tmp_path: Path) -> None
 async def test_a_process_ends_after_its_supervisor(program: str) -> None:
     """The kernel closes the lifeline of a killed supervisor."""
     supervisor_end, child_end = socket.socketpair()
-    environment = startup.add(os.environ, {startup.Key.LIFELINE_FD: child_end.fileno()})
+    environment = startup_values.add(os.environ, {startup_values.Key.LIFELINE_FD: child_end.fileno()})
     with supervisor_end:
         with child_end:
             process = await asyncio.create_subprocess_exec(
@@ -278,7 +278,7 @@ async def test_a_process_has_a_stable_member_name_on_kafka(bus_location: buses.B
     )
     await entrypoint.run_process(process_entrypoint)
     await entrypoint.run_process(process_entrypoint)
-    with mock.patch.dict(os.environ, startup.add({}, {startup.Key.MEMBER: "mine"})):
+    with mock.patch.dict(os.environ, startup_values.add({}, {startup_values.Key.MEMBER: "mine"})):
         await entrypoint.run_process(process_entrypoint)
     assert member_names[2] == "mine"
     assert member_names[0] == member_names[1]

@@ -16,7 +16,7 @@ import pytest_asyncio
 from tests.support import waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold.supervisor import forkserver, startup
+from sixfold.supervisor import forkserver, startup_values
 from sixfold.supervisor.spawn import PYTHON, ChildProcess, ExecSpawner, ForkedProcess, ForkSpawner, Launch, Spawner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")  # one fork server for all
@@ -74,7 +74,7 @@ class Sandbox:
             command=command or (*PYTHON, "seen_by_child", *args),
             environment=environment,
             output=output,
-            descriptors={startup.Key.CHANNEL_FD: reading},
+            descriptors={startup_values.Key.CHANNEL_FD: reading},
         )
         try:
             return await (spawner or self.forking).spawn(launch)
@@ -106,7 +106,7 @@ def sandbox(shared_sandbox: Sandbox) -> Sandbox:
 def to_comparable(report: Mapping[str, Any]) -> dict[str, Any]:
     """Everything except the numbers of descriptors."""
     observations = dict(report["seen"])
-    observations["environment"] = {**observations["environment"], startup.VARIABLE: "a number"}
+    observations["environment"] = {**observations["environment"], startup_values.VARIABLE: "a number"}
     observations["descriptors"] = len(observations["descriptors"])
     return observations
 

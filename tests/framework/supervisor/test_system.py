@@ -23,7 +23,7 @@ from sixfold.catalog import SYSTEM, Catalog, load_catalog
 from sixfold.files import system_file
 from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
-from sixfold.supervisor import base, child, control, plan, supervisor
+from sixfold.supervisor import child, control, plan, process_manager, supervisor
 from sixfold_functions.deploy.instances import signed_command
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 
@@ -275,5 +275,5 @@ async def test_a_volume_stops_its_writer_then_its_backup_then_its_nodes() -> Non
         return types.SimpleNamespace(spec=spec, stop=stop)
 
     specs = plan.plan(load_catalog().capabilities, SETTINGS)
-    await base.stop_in_order([create_child(spec) for spec in specs if spec.name.startswith("volume.")])
+    await process_manager.stop_in_order([create_child(spec) for spec in specs if spec.name.startswith("volume.")])
     assert list(dict.fromkeys(ended))[:3] == ["volume.writer", "volume.backup", "volume.storage.a1"]

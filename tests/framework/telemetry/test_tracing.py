@@ -164,7 +164,7 @@ def test_grpc_gets_its_own_exporter_or_names_its_package(variable: str, monkeypa
 
 def test_without_configuration_opentelemetry_is_not_imported() -> None:
     code = """
-import sys, sixfold.worker.runner, sixfold.telemetry.tracing as tracing
+import sys, sixfold.worker.lifecycle, sixfold.telemetry.tracing as tracing
 tracing.configure({}, "x")
 tracing.configure({"OTEL_TRACES_EXPORTER": "otlp", "OTEL_SDK_DISABLED": "true"}, "x")
 assert not [name for name in sys.modules if name.startswith("opentelemetry")]

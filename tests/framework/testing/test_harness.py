@@ -60,7 +60,7 @@ async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_a
 
 
 async def test_the_harness_raises_the_error_of_a_worker_that_cannot_be_created() -> None:
-    failing = mock.patch("sixfold.worker.runner.Worker", side_effect=DeclarationError("wrong"))
+    failing = mock.patch("sixfold.worker.lifecycle.Worker", side_effect=DeclarationError("wrong"))
     with failing, pytest.raises(DeclarationError, match="wrong"):
         await asyncio.wait_for(Harness(single).__aenter__(), HANG_TIMEOUT_S)
 

@@ -14,7 +14,7 @@ from sixfold.state.expiry import Expiry
 from sixfold.testing import Harness, simulation
 from sixfold.worker.control.settings import DEFAULT
 from sixfold.worker.event_time import partition
-from sixfold.worker.timers import rounds
+from sixfold.worker.timers import upstream_monitor
 from sixfold.worker.worker import Worker
 from sixfold_events import Event
 
@@ -205,7 +205,7 @@ def test_a_function_that_cannot_read_its_input_to_the_end_names_the_partition(mo
     async def fetch_hidden_ends(bus: object, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         return dict.fromkeys(partitions, 3)  # as with an open transaction on Kafka
 
-    monkeypatch.setattr(rounds, "fetch_ends", fetch_hidden_ends)
+    monkeypatch.setattr(upstream_monitor, "fetch_ends", fetch_hidden_ends)
 
     async def run() -> None:
         async with Harness(log, topics=SINGLE_PARTITIONS, limits=DEFAULT) as harness:

@@ -23,7 +23,7 @@ from sixfold.declaration import code_digest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
 from sixfold.testing import Harness, harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
 
@@ -102,17 +102,17 @@ class Shop:
         )
 
     @contextlib.asynccontextmanager
-    async def start(self, reference: str) -> AsyncIterator[runner.RunningFunctions]:
+    async def start(self, reference: str) -> AsyncIterator[lifecycle.RunningFunctions]:
         functions = user_code.load_functions(reference)
         registry = TypeRegistry([cls for function in functions for cls in function.event_classes])
         process = Process(name="test", data_dir=self.directory / Path(reference).stem, registry=registry, bus=self.bus)
         process.topology = user_code.load_topology([reference])
         ready = asyncio.Event()
         settings = dataclasses.replace(harness.LIMITS, topics_s=0.2, checkpoint_s=0.01)
-        work = runner.run_functions(
+        work = lifecycle.run_functions(
             process, functions, stopping=process.stopping, ready=ready.set, settings=settings, tunes_gc=False
         )
-        running = await process.resources.get(runner.RunningFunctions)
+        running = await process.resources.get(lifecycle.RunningFunctions)
         task = asyncio.create_task(work)
         try:
             await eventually(lambda: task.done() or (ready.is_set() and running.check_started()), "it has started")

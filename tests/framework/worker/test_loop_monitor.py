@@ -8,13 +8,13 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 
 PROGRAM = """
 import asyncio, ctypes
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 
 async def hold_lock():
-    with runner.LoopMonitor([]):
+    with lifecycle.LoopMonitor([]):
         ctypes.PyDLL(None).pause()
 
-runner.INTERPRETER_TIMEOUT_S = 0.1
+lifecycle.INTERPRETER_TIMEOUT_S = 0.1
 asyncio.run(hold_lock())
 """
 

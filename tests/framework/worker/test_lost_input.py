@@ -24,7 +24,7 @@ from sixfold.declaration import key_by
 from sixfold.process import Process
 from sixfold.testing import LIMITS
 from sixfold.topics import TICKS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.fetching import lost_input
 from sixfold.workflows.functions import build_functions
 from sixfold.workflows.inbox import STATUS_SUFFIX
@@ -73,7 +73,7 @@ class Shop:
     @contextlib.asynccontextmanager
     async def run(self, *functions: Any) -> AsyncIterator[asyncio.Task[None]]:
         process = Process(name="test", data_dir=self.data_dir, registry=self.registry, bus=self.bus)
-        work = runner.run_functions(
+        work = lifecycle.run_functions(
             process,
             functions or key_by.expand([self.function]),
             stopping=process.stopping,

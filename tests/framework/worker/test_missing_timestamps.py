@@ -13,7 +13,7 @@ from sixfold.bus import Record, TopicSpec
 from sixfold.bus.embedded import record_batch
 from sixfold.cli import output
 from sixfold.testing import Harness
-from sixfold.workflows import deadlines, inbox
+from sixfold.workflows import inbox, signal_order
 from sixfold_events.records.type_registry import TypeRegistry
 
 
@@ -97,7 +97,7 @@ async def test_a_merge_of_topics_warns_once_of_missing_timestamps() -> None:
 def test_a_signal_without_a_timestamp_counts_at_the_time_of_its_copy() -> None:
     message = inbox.get_message_class("untimed")(run_id="r", kind="signal", source_ms=-1)
     copy = msgspec.structs.replace(UNTIMED, timestamp_ms=5000)
-    assert deadlines.compute_published_ms(message, copy, now_ms=9000) == 5000
+    assert signal_order.compute_published_ms(message, copy, now_ms=9000) == 5000
 
 
 def test_a_missing_timestamp_is_not_printed_as_a_time() -> None:

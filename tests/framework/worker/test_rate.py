@@ -20,7 +20,7 @@ from sixfold.gateway import function_status
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock, simulation
 from sixfold.worker.calls.rate_schedule import Schedule
-from sixfold.worker.runner import Reporter
+from sixfold.worker.lifecycle import Reporter
 
 HOUR_S = 3600.0
 CLAIMS = "limited.sixfold-rate"

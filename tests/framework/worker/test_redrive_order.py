@@ -23,7 +23,7 @@ from sixfold.machine.clock import SystemClock
 from sixfold.process import Process
 from sixfold.testing import Harness, simulation
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.failures import dead_letters
 from sixfold.worker.failures.dead_letters import DeadLetter, DeadLetters
 from sixfold.worker.processing import redrive_order
@@ -353,7 +353,7 @@ async def test_a_letter_has_the_positions_of_other_workers(bus: Bus, names: nami
         process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([]), bus=bus)
         settings = dataclasses.replace(LIMITS, placement=Placement(partitions=frozenset({partition.partition})))
         task = asyncio.create_task(
-            runner.run_functions(process, [store], stopping=process.stopping, settings=settings, tunes_gc=False)
+            lifecycle.run_functions(process, [store], stopping=process.stopping, settings=settings, tunes_gc=False)
         )
         try:
             await wait_until_equal(read_lag, 0)

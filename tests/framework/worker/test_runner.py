@@ -35,9 +35,9 @@ from sixfold.machine import clock as clocks
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import WorkerSettings
-from sixfold.worker.runner import FunctionRunner, create_topics, run_functions
+from sixfold.worker.lifecycle import FunctionRunner, create_topics, run_functions
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 
 
@@ -197,7 +197,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             newer = NewRecord("shop.orders", b"?", b"k", [("ce_type", b"order.cancelled")])
             await harness.publish_records(again, newer, NewRecord("shop.orders", None, b"k"))
             await deliver(harness, *(Note(number=number) for number in range(250)))
-        await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
+        await lifecycle.Reporter(harness.process, [harness.worker(take).counters]).report()
         page = metrics.render(metrics.to_samples(await harness.emitted(ProcessMetricsReported)))
         skip_counts = re.findall(r"^sixfold_function_skipped_total\{.*reason=(.*)\} (\d+)\.0$", page, re.MULTILINE)
         assert dict(skip_counts) == {
@@ -223,7 +223,7 @@ async def test_a_crash_does_not_swallow_a_cancellation(iterations: int) -> None:
         raise RuntimeError("a crash")
 
     worker = cast("Any", types.SimpleNamespace(function=billing, run=crash))
-    task = asyncio.create_task(runner.run_with_watchdog(worker, asyncio.Event(), CLOCK, WorkerSettings()))
+    task = asyncio.create_task(lifecycle.run_with_watchdog(worker, asyncio.Event(), CLOCK, WorkerSettings()))
     for _ in range(iterations):
         await asyncio.sleep(0)
     is_cancelled = task.cancel()

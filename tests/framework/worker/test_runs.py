@@ -34,7 +34,7 @@ from sixfold.bus.embedded import consumer
 from sixfold.declaration.functions import SEEN_TABLE
 from sixfold.machine.clock import SystemClock
 from sixfold.testing import LIMITS, Harness, simulation
-from sixfold.worker.processing.run import RUN_BYTES_MAX
+from sixfold.worker.processing.handled_run import RUN_BYTES_MAX
 
 TOPICS = [*ONE, TopicSpec(name="shop.bills", partitions=1)]
 COUNT = 300

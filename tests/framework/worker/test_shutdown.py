@@ -34,7 +34,7 @@ from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPa
 from sixfold.bus.base import Placement
 from sixfold.declaration.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import settings
 from sixfold.worker.worker import STUCK_CHECKS, Worker
 from sixfold.workflows.functions import list_functions
@@ -168,13 +168,13 @@ def test_only_a_shutdown_cancels_a_call_within_its_time_limit(kind: str, change:
             Harness(events=[Order, *tested.event_classes], topics=ONE) as harness,
             contextlib.AsyncExitStack() as stack,
         ):
-            await runner.create_topics(harness.bus, [*others, tested])
+            await lifecycle.create_topics(harness.bus, [*others, tested])
             await harness.publish(Order(number=0))
             for router in others:
                 await stack.enter_async_context(run_second_worker(harness, router))
             process = dataclasses.replace(harness.process, stopping=asyncio.Event())
             stopping = process.stopping if change == "shutdown" else asyncio.Event()
-            first = runner.FunctionRunner(tested, process, settings=limits, bus_clock=simulation.VirtualClock())
+            first = lifecycle.FunctionRunner(tested, process, settings=limits, bus_clock=simulation.VirtualClock())
             running = asyncio.create_task(first.run(stopping))
             await started.wait()
             if change == "rebalance":
@@ -271,7 +271,7 @@ async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None
         assert await read_billed_numbers(harness) == list(range(100))
 
 
-async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.FunctionRunner, int]:
+async def copy_despite(call: str, errors: list[Exception]) -> tuple[lifecycle.FunctionRunner, int]:
     """Copies 100 orders on a bus whose `call` raises `errors`. Returns the runner and the number of handler calls."""
     handled: list[int] = []
 
@@ -420,7 +420,7 @@ class WatchdogScenario:
     harness: Harness
     bus: HangingBus
     clock: ManualClock
-    run: runner.FunctionRunner
+    run: lifecycle.FunctionRunner
 
     async def wait_for_restart(self) -> None:
         """Let the watchdog check until the worker is replaced."""
@@ -435,7 +435,7 @@ class WatchdogScenario:
 
         def has_restarted() -> bool:
             self.clock.advance(
-                runner.RESTART_DELAY_S
+                lifecycle.RESTART_DELAY_S
             )  # it is counted before the wait starts, which an advance may miss
             return self.bus.consumers > consumers
 

@@ -14,7 +14,7 @@ from sixfold import Context, function
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.machine import clock as clocks
 from sixfold.testing import LIMITS, Harness
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import start_offsets
 
 
@@ -27,10 +27,10 @@ async def test_events_between_the_command_and_the_first_worker_are_handled(*, is
         handled.append(order.number)
 
     async with Harness(events=[Order], topics=ONE) as harness:
-        await runner.create_topics(harness.bus, [mail])
+        await lifecycle.create_topics(harness.bus, [mail])
         await harness.publish(Order(number=0))
         process = dataclasses.replace(harness.process, replace=print if is_supervised else None)
-        run = runner.FunctionRunner(mail, process, settings=LIMITS)
+        run = lifecycle.FunctionRunner(mail, process, settings=LIMITS)
         stopping = asyncio.Event()
         await (start_offsets.save(harness.bus, process.data_dir, [mail]) if is_supervised else run.fix_start())
         await harness.publish(Order(number=1))

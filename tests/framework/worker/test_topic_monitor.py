@@ -16,7 +16,7 @@ from sixfold.bus import Cleanup, open_bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.topics.checks import UnsafeTopicError
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import DEFAULT
 from sixfold_events.records.type_registry import TypeRegistry
 
@@ -43,11 +43,13 @@ async def test_a_running_function_stops_when_a_topic_starts_to_lose_records(
 ) -> None:
     async with open_bus("embedded:", data_dir=tmp_path) as bus:
         process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Order]), bus=bus)
-        running = await process.resources.get(runner.RunningFunctions)
+        running = await process.resources.get(lifecycle.RunningFunctions)
         settings = dataclasses.replace(DEFAULT, topics_s=0.01)
         declared = CATALOG.topic_settings.values()
         task = asyncio.create_task(
-            runner.run_functions(process, [read_state], stopping=process.stopping, topics=declared, settings=settings)
+            lifecycle.run_functions(
+                process, [read_state], stopping=process.stopping, topics=declared, settings=settings
+            )
         )
         await waiting.eventually(lambda: any(run.worker and run.worker._joined for run in running._runners), "it runs")
         spec = (await bus.topics([topic]))[topic]

@@ -22,7 +22,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold.testing import Faults, Harness, ManualClock
 from sixfold.testing.harness import LIMITS
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.timers import timer_gate
 from sixfold.workflows import inbox, store, timeline, transition
 from sixfold.workflows.functions import build_functions
@@ -140,9 +140,9 @@ async def test_runs_see_signals_and_timers_in_the_order_of_their_times_after_an_
 @contextlib.asynccontextmanager
 async def run_router(harness: Harness, router: AnyFunction) -> AsyncIterator[None]:
     """Runs a router beside a harness that lacks it."""
-    await runner.create_topics(harness.bus, [router])
+    await lifecycle.create_topics(harness.bus, [router])
     stopping = asyncio.Event()
-    task = asyncio.create_task(runner.FunctionRunner(router, harness.process, settings=LIMITS).run(stopping))
+    task = asyncio.create_task(lifecycle.FunctionRunner(router, harness.process, settings=LIMITS).run(stopping))
     try:
         yield
     finally:

@@ -21,7 +21,7 @@ from sixfold.testing import Harness, simulation
 from sixfold.worker.committer import Committer
 from sixfold.worker.partition import CommitBatch
 from sixfold.workflows import inbox, store, timeline
-from sixfold.workflows.owner import Owner
+from sixfold.workflows.inbox_consumer import Owner
 from sixfold.workflows.watcher import StatusWatcher
 
 pytestmark = pytest.mark.integrity

@@ -18,7 +18,7 @@ from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
 from sixfold.publisher import create_record
 from sixfold.testing import Harness, ManualClock
-from sixfold.worker.takeover import changes
+from sixfold.worker.takeover import declaration_check
 
 pytestmark = pytest.mark.integrity
 
@@ -60,14 +60,14 @@ async def test_a_workflow_that_has_seen_its_topic_empty_needs_no_start(tmp_path:
 async def test_an_event_between_the_start_and_the_first_worker_is_new(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check_start = changes.check_start
+    check_start = declaration_check.check_start
 
     async def publish_and_check(bus: Any, declared: Any, *args: Any) -> None:
         if declared.guarded_topics:
             await bus.publish([create_record(Order(), source="/test", clock=ManualClock())])
         await check_start(bus, declared, *args)
 
-    monkeypatch.setattr(changes, "check_start", publish_and_check)
+    monkeypatch.setattr(declaration_check, "check_start", publish_and_check)
     assert await list_run_ids(declare(), tmp_path) == ["o-1"]
 
 

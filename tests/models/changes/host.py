@@ -26,7 +26,7 @@ from sixfold.declaration.topology import Topology
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.testing import LIMITS, simulation
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold_events.records.type_registry import TypeRegistry
 
 TIMEOUT_S = 240.0
@@ -85,7 +85,7 @@ class Host:
         self._settings = dataclasses.replace(LIMITS, fetch_records_max=program.fetch_records_max, drain_s=30)
         self.clock: clocks.Clock = simulation.VirtualClock() if simulation.get_loop() else clocks.SystemClock()
         self._calls = 0
-        self._runners: list[runner.FunctionRunner] = []
+        self._runners: list[lifecycle.FunctionRunner] = []
 
     async def run_phase(self, phase: Phase, run: int, send_signal: Callable[[], None] = lambda: None) -> None:
         """Runs the version of `phase` until its end. Raises RejectedError."""
@@ -117,12 +117,12 @@ class Host:
     async def _start(self, version: Version, run: int, bus: Bus) -> AsyncIterator[None]:
         writers = self._application.writers
         declared = self._application.declare(version, run, self._on_call)
-        await runner.create_topics(self._bus, [*writers, declared])
+        await lifecycle.create_topics(self._bus, [*writers, declared])
         apps = [[*writers, declared]] if version.knows_writer else [writers, [declared]]
         processes = [self._create_process(functions, bus) for functions in apps]
         self._calls = 0
         self._runners = [
-            runner.FunctionRunner(
+            lifecycle.FunctionRunner(
                 function, process, settings=self._settings, rng=random.Random(run), bus_clock=self.clock
             )
             for functions, process in zip(apps, processes, strict=True)

@@ -13,12 +13,12 @@ async def _keep_metadata(*arguments: Any, metadata: str, **options: Any) -> str:
 
 
 MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = {
-    "frontier-not-converted": lambda: mock.patch("sixfold.worker.takeover.progress.convert", _keep_metadata),
+    "frontier-not-converted": lambda: mock.patch("sixfold.worker.takeover.progress_conversion.convert", _keep_metadata),
     "list-ignored-by-time": lambda: mock.patch(
         "sixfold.worker.event_time.partition.TimeOrderedPartition._is_listed", return_value=False
     ),
     "renamed-field-accepted": lambda: mock.patch("sixfold.state.row_types.RowCheck._check_dropped"),
     "key-by-unchecked": lambda: mock.patch(
-        "sixfold.worker.takeover.changes.check_key_by", mock.AsyncMock(return_value=set())
+        "sixfold.worker.takeover.declaration_check.check_key_by", mock.AsyncMock(return_value=set())
     ),
 }

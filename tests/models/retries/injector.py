@@ -33,7 +33,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import sixfold
 import sixfold_functions
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold_functions.shared.stores import object_store
 
@@ -144,8 +144,8 @@ class Injector:
     def wrap_bus(self, bus: Bus) -> Bus:
         return cast("Bus", _FaultyBus(bus, self))
 
-    def wrap_importer(self, importer: changes.Importer) -> changes.Importer:
-        return cast("changes.Importer", _FaultyImporter(importer, self))
+    def wrap_importer(self, importer: export_format.Importer) -> export_format.Importer:
+        return cast("export_format.Importer", _FaultyImporter(importer, self))
 
     def wrap_app(self, app: ASGIApp) -> ASGIApp:
         """Returns `app` behind a proxy that can lose a request or a response. The client then gets the status 502."""
@@ -341,7 +341,7 @@ class _Proxy:
 
 
 class _FaultyImporter(_Proxy):
-    def apply(self, page: changes.Page) -> None:
+    def apply(self, page: export_format.Page) -> None:
         self._write("apply", page)
 
     def finish(self, progress: Callable[[str], None]) -> None:

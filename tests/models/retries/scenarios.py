@@ -20,7 +20,7 @@ from tests.models.retries.system import ATTEMPTS_MAX, RETRY_DELAY_S, RUN_AT_S, R
 from tests.support.records import read_all
 
 from sixfold import errors
-from sixfold.bus import changes, open_importer
+from sixfold.bus import export_format, open_importer
 from sixfold.files import private_files
 from sixfold.testing import simulation
 from sixfold_events.records.type_registry import TypeRegistry
@@ -352,7 +352,7 @@ async def restore_backup(directory: Path, injector: Injector) -> State:
         backup = restore.open_backup((directory / "store").as_uri(), lambda _: UnsealSecret(passphrase=PASSPHRASE))
         await restore.restore(backup, None, target, registry=TypeRegistry([]), clock=clock)
 
-    def open_faulty_importer(*arguments: Any, **options: Any) -> changes.Importer:
+    def open_faulty_importer(*arguments: Any, **options: Any) -> export_format.Importer:
         return injector.wrap_importer(open_importer(*arguments, **options))
 
     with pytest.MonkeyPatch.context() as patch:

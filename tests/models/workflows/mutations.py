@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from unittest import mock
 
 from sixfold import outcomes
-from sixfold.workflows import checksum, deadlines, repeats, store, stored_values
+from sixfold.workflows import checksum, repeats, signal_order, store, stored_values
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.operations import Operations
 from sixfold.workflows.run import Run
 from sixfold.workflows.step_context import StepContext
 from sixfold.workflows.transition import Transition
-from sixfold.workflows.unreceived import UnreceivedSignals
+from sixfold.workflows.unreceived_signals import UnreceivedSignals
 
 
 async def end_cancelled_step(transition: Transition, command: Command) -> None:
@@ -54,7 +54,7 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
     "compensation-interrupted": lambda: mock.patch.object(Run, "compensation", return_value=contextlib.nullcontext()),
     "defaults-rebuilt": rebuild_defaults,
     "signal-twice": forget_signals,
-    "signal-seems-late": lambda: mock.patch.object(deadlines, "compute_published_ms", lambda _, __, now_ms: now_ms),
+    "signal-seems-late": lambda: mock.patch.object(signal_order, "compute_published_ms", lambda _, __, now_ms: now_ms),
     "changed-code-ignored": lambda: mock.patch.object(Execution, "_reconcile"),
     "second-start-skipped": lambda: mock.patch.object(repeats, "judge_start", return_value=outcomes.DUPLICATE),
     "unreceived-signal-dropped": lambda: mock.patch.object(UnreceivedSignals, "_reject"),

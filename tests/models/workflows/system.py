@@ -27,13 +27,13 @@ from sixfold.machine.clock import BootTime
 from sixfold.testing import Harness
 from sixfold.testing.faults import InjectedCrashError
 from sixfold.testing.simulation import VirtualClock
-from sixfold.worker.runner import FunctionRunner
+from sixfold.worker.lifecycle import FunctionRunner
 from sixfold.workflows import inbox, store, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.history import Entry
-from sixfold.workflows.unreceived import EARLY_SIGNAL_MS
+from sixfold.workflows.unreceived_signals import EARLY_SIGNAL_MS
 
 
 class History(NamedTuple):

@@ -31,7 +31,7 @@ from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog, plan
 from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Instance, matches_any, normalize_ip_address
 from sixfold_functions.deploy.instances import local_processes, registration, signed_command
-from sixfold_functions.deploy.traffic import balancer
+from sixfold_functions.deploy.traffic import change_requests
 from sixfold_functions.iam import client as iam
 
 INSTANCES = ("i-1", "i-2", "i-3")
@@ -240,7 +240,7 @@ async def terminate(process: Process, instances: Sequence[str]) -> None:
     entries = [
         instance for name in instances if (instance := deploy_catalog.instances.get(name)) and instance.launched_for
     ]
-    await balancer.withdraw(process, [instance.name for instance in entries])
+    await change_requests.withdraw(process, [instance.name for instance in entries])
     failures: list[str] = []
 
     async def end(entry: Instance) -> None:

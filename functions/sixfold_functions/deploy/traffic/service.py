@@ -25,7 +25,7 @@ from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.balancers import haproxy
 from sixfold_functions.deploy.balancers.haproxy import HAProxyError
 from sixfold_functions.deploy.balancers.settings import Balancer
-from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import change_requests
 from sixfold_functions.shared.programs import debian
 
 NAME = "deploy.balancer"
@@ -123,8 +123,8 @@ async def _start(
                 raise HAProxyError(f"HAProxy did not start; see `sixfold logs {NAME}.{balancer.name}`")
             await process.clock.sleep(_POLL_S)
     structlog.get_logger().info("HAProxy has started", action="haproxy_started", pid=child.pid)
-    await balancers.publish(
-        process, balancers.check_request(balancer.name)
+    await change_requests.publish(
+        process, change_requests.check_request(balancer.name)
     )  # the configuration file may have been lost
 
 

@@ -30,7 +30,7 @@ from sixfold.dashboard.panel import View
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.git import client
-from sixfold_functions.git.file_browser import last_commits, rendering, repository
+from sixfold_functions.git.file_browser import last_commits, renderer_client, repository
 from sixfold_functions.git.file_browser.job import Job
 from sixfold_functions.git.storage import lfs, object_database
 from sixfold_functions.git.storage.object_database import Commit
@@ -187,7 +187,7 @@ class FilesPage:
         elif is_markdown:
             details.append(self._link("Source", file=path, source="1"))
         job = Job(path=path, text=text[:TEXT_CHARS_MAX], is_markdown=is_markdown, root=self._link())
-        block = await rendering.render(self._view.process, job)
+        block = await renderer_client.render(self._view.process, job)
         if block is None:
             notes.append(Note(f"{name} is shown as plain text, because formatting it has failed or was too slow."))
             block = Source("", [Span("", job.text)])

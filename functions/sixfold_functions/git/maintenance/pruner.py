@@ -27,7 +27,7 @@ from sixfold_events.types.pipeline import PipelineStatusChanged
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.pushes.push_events import PushEventPublisher
 from sixfold_functions.git.review import pull_requests
-from sixfold_functions.git.storage import directory_lock, packing, pruning
+from sixfold_functions.git.storage import directory_lock, packing, unreachable_objects
 from sixfold_functions.git.storage.object_database import OID
 from sixfold_functions.shared.stores import content_store
 
@@ -105,7 +105,7 @@ class Pruner:
             if not (await self._select(name, path)).garbage:
                 return 0
             await packing.repack(path, settings, self._repositories.clock_guard)
-            snapshot = await pruning.take_snapshot(path, settings)
+            snapshot = await unreachable_objects.take_snapshot(path, settings)
             if len(snapshot.packs) != 1:
                 raise _busy_error(name, "a push")
             # Again, because only changes after the snapshot are noticed.
@@ -114,8 +114,8 @@ class Pruner:
                 await self._delete(name, path, snapshot, selection)
         return len(selection.garbage)
 
-    async def _select(self, name: str, path: Path, snapshot: pruning.Snapshot | None = None) -> _Selection:
-        unreachable = await pruning.list_unreachable(path, self._settings)
+    async def _select(self, name: str, path: Path, snapshot: unreachable_objects.Snapshot | None = None) -> _Selection:
+        unreachable = await unreachable_objects.list_unreachable(path, self._settings)
         async with self._repositories.lock_for_writing(name):
             since_ms = await asyncio.to_thread(
                 _record_unreachable, path, unreachable, clocks.now_ms(self._process.clock)
@@ -127,33 +127,35 @@ class Pruner:
         needed = await self._list_needed(name, path)
         needed.update(snapshot.refs.values() if snapshot else ())
         roots = (unreachable - expired) | (unreachable & needed)
-        return _Selection(expired - await pruning.list_reachable(path, self._settings, roots), roots)
+        return _Selection(expired - await unreachable_objects.list_reachable(path, self._settings, roots), roots)
 
     async def _list_needed(self, name: str, path: Path) -> set[str]:
         """Returns the ids of the commits that must stay without a ref. They need not be in this repository."""
-        needed = await asyncio.to_thread(pruning.list_logged_tips, path)
+        needed = await asyncio.to_thread(unreachable_objects.list_logged_tips, path)
         git_catalog = await catalog.STORE.read(self._process)
         for pull in pull_requests.iter_for_repository(git_catalog, self._repositories.get_id(name)):
             needed.update((pull.source_commit, pull.destination_commit))
             needed.update(merge.commit for merge in (pull.merging, pull.merged) if merge)
         return needed | await _list_pipeline_commits(self._process)
 
-    async def _delete(self, name: str, path: Path, snapshot: pruning.Snapshot, selection: _Selection) -> None:
+    async def _delete(
+        self, name: str, path: Path, snapshot: unreachable_objects.Snapshot, selection: _Selection
+    ) -> None:
         [old_pack] = snapshot.packs
         # If a crash leaves this directory behind, a repack finds it by its prefix and removes it.
         with tempfile.TemporaryDirectory(prefix="tmp_objdir-prune-", dir=path / "objects") as directory:
             # The refs by their ids too, because one could be deleted now and be back before the comparison below.
             roots = {*selection.roots, *snapshot.refs.values()}
-            await pruning.write_pack(path, self._settings, roots, Path(directory))
+            await unreachable_objects.write_pack(path, self._settings, roots, Path(directory))
             async with self._repositories.lock_for_writing(name, exclusive=True):
                 # A cleared reflog could not be published any more.
                 has_late_events = await self._event_publisher.publish(name) > 0
-                if has_late_events or await pruning.take_snapshot(path, self._settings) != snapshot:
+                if has_late_events or await unreachable_objects.take_snapshot(path, self._settings) != snapshot:
                     raise _busy_error(name, "a push")
                 if not selection.garbage.isdisjoint(await self._list_needed(name, path)):
                     raise _busy_error(name, "a pipeline or a pull request")
                 async with self._exclude_backup(name):
-                    await pruning.replace_pack(path, old_pack, Path(directory), selection.garbage)
+                    await unreachable_objects.replace_pack(path, old_pack, Path(directory), selection.garbage)
         await packing.write_commit_graph(path, self._settings)
         log.info("unreachable objects pruned", action="git.pruned", repository=name, objects=len(selection.garbage))
 

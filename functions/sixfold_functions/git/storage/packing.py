@@ -1,7 +1,7 @@
 """Repacks a repository, with a bitmap and a commit graph, and removes what killed git processes have left.
 
 A repack never deletes an object, not even an unreachable one. A push or a merge that runs meanwhile may be about to
-refer to it; only `pruning.py` excludes them. Pushes and fetches continue during a repack.
+refer to it; only `unreachable_objects.py` excludes them. Pushes and fetches continue during a repack.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ from sixfold_functions.kms.audit.checkpoints import (
     parse_verifier,
     split_checkpoints,
 )
+from sixfold_functions.kms.audit.cloudtrail import format_time
 from sixfold_functions.kms.audit.entries import unpack_entries
-from sixfold_functions.kms.audit.records import format_time
 from sixfold_functions.kms.audit.trail import Trail
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key import root_key

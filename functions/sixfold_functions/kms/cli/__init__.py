@@ -1,1 +1,1 @@
-"""The commands `sixfold kms` and `sixfold iam policies`, and the dashboard's panel for keys."""
+"""The commands `sixfold kms` and `sixfold iam policies`."""

@@ -21,7 +21,7 @@ from sixfold.machine import times
 from sixfold.process import Process
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms.cli import root_key
-from sixfold_functions.kms.keys import epochs, key_store
+from sixfold_functions.kms.keys import domain_key_rotation, key_store
 from sixfold_functions.kms.topics import TOPICS
 from sixfold_functions.shared.root_key.root_key import get_status
 
@@ -68,7 +68,12 @@ async def status(process: Process) -> Result:
     store = await _load_key_store(process)
     key_count = sum(len(region.keys) for region in store.list_regions())
     alias_count = sum(len(region.aliases) for region in store.list_regions())
-    data = {"root": root_status, "irrecoverable_after_h": epochs.BOUND_HOURS, "keys": key_count, "aliases": alias_count}
+    data = {
+        "root": root_status,
+        "irrecoverable_after_h": domain_key_rotation.BOUND_HOURS,
+        "keys": key_count,
+        "aliases": alias_count,
+    }
     if root_status.problem:
         return Result(data, styled("[red]not usable[/red]: {}", root_status.problem), exit_code=1)
     if not root_status.exists:
@@ -79,7 +84,7 @@ async def status(process: Process) -> Result:
         styled("root key: {}, seal: {}, {}", root_status.path, root_status.seal, state),
         f"epoch: {root_status.epoch}{since}",
         f"last destruction of an old domain key: {_format_time(root_status.shredded_ms)}",
-        f"a deleted key cannot be recovered {epochs.BOUND_HOURS} h after its DeletionDate, if this system is running",
+        f"a deleted key cannot be recovered {domain_key_rotation.BOUND_HOURS} h after its DeletionDate, if this system is running",
         f"keys: {key_count}, aliases: {alias_count}",
     ]
     return Result(data, lines)

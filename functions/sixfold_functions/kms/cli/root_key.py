@@ -21,7 +21,7 @@ from sixfold.files import private_files
 from sixfold.machine import clock as clocks
 from sixfold.network import zones
 from sixfold_events.types.zones import SystemSealed
-from sixfold_functions.kms.keys import epochs
+from sixfold_functions.kms.keys import domain_key_rotation
 from sixfold_functions.shared.root_key import root_key, unseal_secrets, vault
 from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
@@ -177,7 +177,7 @@ async def rotate_root(
         if isinstance(old, CredentialSeal) and new_seal.get_shared_secret() == old.get_shared_secret():
             raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
         now_ms = clocks.now_ms(clocks.SystemClock())
-        new_root, header = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
+        new_root, header = domain_key_rotation.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
         root_key.reseal(data_dir, new_root, header, new_seal)
         if new_seal.kind in INTERACTIVE_KINDS:
             unseal_secrets.put(data_dir, new_seal.get_shared_secret())

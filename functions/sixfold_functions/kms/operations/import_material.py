@@ -20,7 +20,7 @@ from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import incorrect_material_error, invalid_ciphertext_error, validation_error
 from sixfold_functions.kms.keys import key_store, key_types
 from sixfold_functions.kms.keys.key_store import MaterialInfo
-from sixfold_functions.kms.operations import keys, multi_region
+from sixfold_functions.kms.operations import keys, replica_sync
 from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 # The owner encrypts the material with an RSA key that is created for this import.
@@ -226,7 +226,7 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
             if is_new
             else f"Imported key material does not have the expected identifier ({keys.to_material_id(key.current_version)}).",
         )
-    if is_new and key.multi_region == multi_region.REPLICA:
+    if is_new and key.multi_region == replica_sync.REPLICA:
         raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.format_key_arn(key)} is a replica; import new key material into its primary key first.",

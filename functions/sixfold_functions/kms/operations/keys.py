@@ -16,8 +16,8 @@ from sixfold_functions.kms.access.call import Call, Context, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.keys import key_store, key_types
-from sixfold_functions.kms.operations import multi_region
-from sixfold_functions.kms.operations.multi_region import PRIMARY
+from sixfold_functions.kms.operations import replica_sync
+from sixfold_functions.kms.operations.replica_sync import PRIMARY
 from sixfold_functions.shared.aws import paging
 from sixfold_functions.shared.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.shared.policy import document
@@ -60,7 +60,7 @@ def format_metadata(key: KeyChanged) -> dict[str, Any]:
     }
     if key.multi_region:
         description["MultiRegionConfiguration"] = format_regions(key)
-    if key.state == multi_region.PENDING_REPLICA_DELETION:
+    if key.state == replica_sync.PENDING_REPLICA_DELETION:
         description["PendingDeletionWindowInDays"] = key.deletion_days
     if key.state == "PendingDeletion":
         description["DeletionDate"] = to_datetime(key.deletion_at_ms)

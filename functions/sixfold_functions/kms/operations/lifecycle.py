@@ -16,7 +16,7 @@ from sixfold_functions.kms.access.call import Call, Change, Outcome
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.keys import key_store, key_types
-from sixfold_functions.kms.operations import keys, multi_region
+from sixfold_functions.kms.operations import keys, replica_sync
 
 DAY_MS = keys.DAY_MS
 WINDOW_DAYS_MIN = 7
@@ -40,7 +40,7 @@ def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:
             "UnsupportedOperationException",
             f"{key_store.format_key_arn(key)} spec is {key.spec} and origin {key.origin}, which is not valid for this operation.",
         )
-    if key.multi_region == multi_region.REPLICA and call.operation not in ("GetKeyRotationStatus", "ListKeyRotations"):
+    if key.multi_region == replica_sync.REPLICA and call.operation not in ("GetKeyRotationStatus", "ListKeyRotations"):
         raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.format_key_arn(key)} is a multi-region replica key which is not valid for {call.operation}.",
@@ -106,7 +106,7 @@ def _rotate_to_imported(call: Call, key: KeyChanged) -> KeyChanged:
             "KMSInvalidStateException",
             f"No available key material pending rotation for the key: {key_store.format_key_arn(key)}.",
         )
-    missing_regions = multi_region.list_regions_missing_version(call.service.key_store, key, version)
+    missing_regions = replica_sync.list_regions_missing_version(call.service.key_store, key, version)
     if missing_regions:
         raise AwsError(
             "KMSInvalidStateException",
@@ -130,7 +130,7 @@ def list_rotations(call: Call) -> Outcome:
         f"{position:09}": keys.format_material(
             key,
             version,
-            is_missing_in_replica=bool(multi_region.list_regions_missing_version(call.service.key_store, key, version)),
+            is_missing_in_replica=bool(replica_sync.list_regions_missing_version(call.service.key_store, key, version)),
         )
         for position, version in enumerate(key.version_metadata if key.spec == key_types.SYMMETRIC else ())
         if include_all or key_store.get_version_metadata(key, version).kind
@@ -146,8 +146,8 @@ def schedule_deletion(call: Call) -> Outcome:
         raise validation_error(f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}")
     arn = key_store.format_key_arn(key)
     result = {"KeyId": arn, "PendingWindowInDays": days}
-    if key.multi_region == multi_region.PRIMARY and key.replica_regions:
-        changed = replace(key, state=multi_region.PENDING_REPLICA_DELETION, deletion_days=days)
+    if key.multi_region == replica_sync.PRIMARY and key.replica_regions:
+        changed = replace(key, state=replica_sync.PENDING_REPLICA_DELETION, deletion_days=days)
     else:
         deletion_at_ms = call.service.now_ms + days * DAY_MS
         changed = replace(key, state="PendingDeletion", deletion_at_ms=deletion_at_ms, deletion_days=days)
@@ -199,7 +199,7 @@ def find_due_changes(call: Call) -> list[Change]:
             key = _start_waiting(call, key)
         if key.state == "PendingDeletion" and _has_waited(call, key):
             changes += [*_remove_dependents(call, key), build_tombstone(key, now_ms, call.service.domain.epoch)]
-        elif key.multi_region == multi_region.REPLICA:
+        elif key.multi_region == replica_sync.REPLICA:
             changes += [key] if key is not stored else []
         elif key.state == "Enabled" and key.rotation_days and key.rotates_at_ms <= now_ms:
             rotated = keys.with_material(call, key, call.service.entropy(ciphertext.KEY_BYTES), AUTOMATIC)
@@ -215,7 +215,7 @@ def _remove_dependents(call: Call, key: KeyChanged) -> list[Change]:
     For other keys, the record of the deletion is enough. That of a replica is lost in compaction if the primary key is
     replicated to the same region again.
     """
-    if key.multi_region != multi_region.REPLICA:
+    if key.multi_region != replica_sync.REPLICA:
         return []
     grants = call.region.grants.get(key.key_id, {}).values()
     aliases = (call.region.aliases[name] for name in call.region.list_aliases(key.key_id))

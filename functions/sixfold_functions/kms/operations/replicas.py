@@ -13,7 +13,7 @@ from sixfold_functions.kms.access import authorization, condition_keys
 from sixfold_functions.kms.access.call import Call, Outcome
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.keys import key_store
-from sixfold_functions.kms.operations import multi_region
+from sixfold_functions.kms.operations import replica_sync
 from sixfold_functions.kms.operations.keys import (
     authorize_creation,
     check_description,
@@ -30,7 +30,7 @@ def _get_primary_key(call: Call) -> KeyChanged:
     key = authorization.get_usable_key(call)
     if not key.multi_region:
         raise AwsError("UnsupportedOperationException", f"{key_store.format_key_arn(key)} is not a multi-region key.")
-    if key.multi_region != multi_region.PRIMARY:
+    if key.multi_region != replica_sync.PRIMARY:
         raise AwsError(
             "UnsupportedOperationException",
             f"{key_store.format_key_arn(key)} is not a multi-Region primary key, so it is not valid for {call.operation}.",
@@ -46,7 +46,7 @@ def replicate(call: Call) -> Outcome:
     replica_call = call._replace(region=call.service.key_store.get_region(region))
     arn = f"{key_store.format_arn_prefix(region)}key/{key.key_id}"
     tags = parse_tags(call.get("Tags") or ())
-    spec_context = condition_keys.build_spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
+    spec_context = condition_keys.build_spec_condition_keys(key.spec, key.usage, key.origin, replica_sync.REPLICA)
     authorize_creation(replica_call, spec_context)
     if region == key.region or key.key_id in replica_call.region.keys:
         raise AwsError("AlreadyExistsException", f"{arn} already exists")
@@ -69,7 +69,7 @@ def replicate(call: Call) -> Outcome:
     )
     if policy:
         blank = replace(blank, **validate_policy(replica_call, policy, arn))
-    replica = multi_region.sync_replica(blank, primary)
+    replica = replica_sync.sync_replica(blank, primary)
     response = {
         "ReplicaKeyMetadata": format_metadata(replica),
         "ReplicaPolicy": policy or authorization.DEFAULT_KEY_POLICY,
@@ -90,5 +90,5 @@ def update_primary(call: Call) -> Outcome:
         raise validation_error(f"{key.key_id} does not have a replica key in the specified Region.")
     replica = authorization.get_usable_key(replica_call, key_ref=key.key_id)
     regions = [key.region if name == region else name for name in key.replica_regions]
-    promoted = replace(replica, multi_region=multi_region.PRIMARY, primary_region=region, replica_regions=regions)
-    return Outcome({}, key_store.format_key_arn(key), (promoted, multi_region.sync_replica(key, promoted)))
+    promoted = replace(replica, multi_region=replica_sync.PRIMARY, primary_region=region, replica_regions=regions)
+    return Outcome({}, key_store.format_key_arn(key), (promoted, replica_sync.sync_replica(key, promoted)))

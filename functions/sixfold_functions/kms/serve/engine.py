@@ -22,7 +22,7 @@ from sixfold_functions.kms.access.authorization import check_region
 from sixfold_functions.kms.access.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.access.decision_cache import DecisionCache
 from sixfold_functions.kms.crypto import asymmetric
-from sixfold_functions.kms.keys import epochs
+from sixfold_functions.kms.keys import domain_key_rotation
 from sixfold_functions.kms.keys.key_store import KeyStore
 from sixfold_functions.kms.operations import table
 from sixfold_functions.kms.serve import signed_requests
@@ -274,15 +274,15 @@ class KeyEngine:
         """
         await self.catch_up(0.0)
         self._vault.invalidate()
-        await epochs.advance_rotation(
+        await domain_key_rotation.advance_rotation(
             self._data_dir,
             self.key_store,
             self._vault.get_domain_keys(),
             now_ms=clocks.now_ms(self._clock),
-            cutoff_ms=self._clock_guard.compute_cutoff_ms(epochs.GRACE_MS),
+            cutoff_ms=self._clock_guard.compute_cutoff_ms(domain_key_rotation.GRACE_MS),
         )
         self._vault.invalidate()
-        return len(epochs.find_stale_keys(self.key_store.iter_keys(), self._vault.get_domain_keys()))
+        return len(domain_key_rotation.find_stale_keys(self.key_store.iter_keys(), self._vault.get_domain_keys()))
 
     async def catch_up(self, age_s_max: float) -> None:
         """Reads the latest changes of keys and policies, unless the last read was at most `age_s_max` seconds ago."""

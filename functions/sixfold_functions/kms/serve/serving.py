@@ -13,8 +13,8 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.machine import clock as clocks
 from sixfold_events.types.kms import KeyReplied, KeyRequested
 from sixfold_functions.kms.access.call import Caller, Outcome
-from sixfold_functions.kms.audit import chains, records
-from sixfold_functions.kms.audit.records import TEXT_CHARS_MAX
+from sixfold_functions.kms.audit import chains, cloudtrail
+from sixfold_functions.kms.audit.cloudtrail import TEXT_CHARS_MAX
 from sixfold_functions.kms.serve import aws_json, signed_requests, uncommitted_changes
 from sixfold_functions.kms.serve.engine import AuthenticatedSession, KeyEngine
 from sixfold_functions.kms.serve.uncommitted_changes import STATE
@@ -91,14 +91,14 @@ def build_audit_record(
 
     `caller` is None if the session is invalid.
     """
-    origin = records.Origin(
+    origin = cloudtrail.Origin(
         event_id=chains.derive_event_id(ctx),
         request_id=request.request_id[:TEXT_CHARS_MAX],
         time_ms=clocks.now_ms(ctx.clock),
         region=request.region[:TEXT_CHARS_MAX],
         source_ip=authenticated.caller.source_ip if authenticated and caller else "",
     )
-    record = records.from_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
+    record = cloudtrail.from_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
     if caller is None:
         record["userIdentity"] = {"type": "Unknown", "accessKeyId": request.access_key_id[:TEXT_CHARS_MAX]}
     return record

@@ -24,8 +24,8 @@ from sixfold_functions.kms.access import authorization
 from sixfold_functions.kms.access.call import Call, Caller, Change, OperationContext, Outcome
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.errors import validation_error
-from sixfold_functions.kms.keys import epochs, key_store
-from sixfold_functions.kms.operations import lifecycle, multi_region, table
+from sixfold_functions.kms.keys import domain_key_rotation, key_store
+from sixfold_functions.kms.operations import lifecycle, replica_sync, table
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Signatures and encryption of requests and replies.
@@ -190,7 +190,7 @@ def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller
         return Outcome(changes=_plan_maintenance_changes(call))
     outcome = table.run(call)
     if outcome.changes:
-        outcome = replace(outcome, changes=multi_region.propagate(service.key_store, outcome.changes))
+        outcome = replace(outcome, changes=replica_sync.propagate(service.key_store, outcome.changes))
     return outcome
 
 
@@ -205,11 +205,13 @@ def _plan_maintenance_changes(call: Call) -> list[Change]:
         for region in service.key_store.list_regions()
         for change in lifecycle.find_due_changes(call._replace(region=region))
     ]
-    changes = {change.entry: change for change in multi_region.propagate(service.key_store, due)}
+    changes = {change.entry: change for change in replica_sync.propagate(service.key_store, due)}
     keys = (changes.get(key.entry, key) for key in service.key_store.iter_keys())
-    stale_keys = epochs.find_stale_keys((key for key in keys if isinstance(key, KeyChanged)), service.domain)
-    for key in stale_keys[: epochs.REWRAPS_MAX]:
-        changes[key.entry] = epochs.rewrap(key, service.domain, service.entropy)
+    stale_keys = domain_key_rotation.find_stale_keys(
+        (key for key in keys if isinstance(key, KeyChanged)), service.domain
+    )
+    for key in stale_keys[: domain_key_rotation.REWRAPS_MAX]:
+        changes[key.entry] = domain_key_rotation.rewrap(key, service.domain, service.entropy)
     return list(changes.values())
 
 

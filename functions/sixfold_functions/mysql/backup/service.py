@@ -1,4 +1,4 @@
-"""The service `mysql.backup`: backs up a database's log continuously, and regularly tests a restore (`cycle.py`)."""
+"""The service `mysql.backup`: backs up a database's log continuously, and regularly tests a restore (`restore_check.py`)."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def _check(process: Process, database: DatabaseDefined, last_check: Databa
     Does nothing if the previous check was recent and successful, and the database has not changed since.
     """
     from sixfold_functions.mysql import keys  # the log's backup needs neither these modules nor KMS
-    from sixfold_functions.mysql.backup import cycle, snapshots
+    from sixfold_functions.mysql.backup import restore_check, snapshots
 
     backup = volumes.Backup(process, database.volume)
     latest = await topics.load_definition(process, database.name)  # new settings do not restart this service
@@ -83,4 +83,4 @@ async def _check(process: Process, database: DatabaseDefined, last_check: Databa
         end = await snapshots.read_end_position(backup)
         if end and str(end.gtid) == last_check.gtid:
             return
-    await cycle.run(process, database, await keys.unlock(process, database))
+    await restore_check.run(process, database, await keys.unlock(process, database))

@@ -1,4 +1,4 @@
-"""`sixfold mysql …`: up, status, list, promote, shell and delete."""
+"""`sixfold mysql …`: create, status, list, promote, shell and delete."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
-    access,
     accounts,
     addresses,
     checks,
@@ -31,6 +30,7 @@ from sixfold_functions.mysql import (
     election,
     instances,
     keys,
+    primary_connection,
     topics,
 )
 from sixfold_functions.mysql.cli import (
@@ -345,16 +345,16 @@ def shell(
 
     async def build_options() -> bytes:
         async with base.process(ctx) as process:
-            database, secrets = await access.load_database(process, name)
+            database, secrets = await primary_connection.load_database(process, name)
             connection_info = connection_files.write(process, database, secrets)
             if operator:
                 user = accounts.OPERATOR
                 password = secrets.derive_password(accounts.OPERATOR)
-                connection, address = await access.connect(process, database, secrets)
+                connection, address = await primary_connection.connect(process, database, secrets)
                 connection.close()
             else:
                 user = accounts.ADMIN
-                connection, address, password = await access.connect_as_admin(process, database, secrets)
+                connection, address, password = await primary_connection.connect_as_admin(process, database, secrets)
                 connection.close()
         options: dict[str, object] = {"user": user, "password": password, "default_character_set": "utf8mb4"}
         if isinstance(address, Path):

@@ -25,8 +25,8 @@ from sixfold_events.types.mysql import (
     DatabaseGapFound,
     DatabaseSnapshotRequested,
 )
-from sixfold_functions.mysql import access, client, election, keys, saved_accounts, topics
-from sixfold_functions.mysql.backup import cycle, gaps, snapshots
+from sixfold_functions.mysql import client, election, keys, primary_connection, saved_accounts, topics
+from sixfold_functions.mysql.backup import gaps, restore_check, snapshots
 from sixfold_functions.mysql.cli import creation, processes, verify
 from sixfold_functions.mysql.cli.creation import Name
 from sixfold_functions.mysql.connection_files import ConnectionInfo
@@ -190,7 +190,7 @@ async def _check_backup(process: Process, database: DatabaseDefined) -> None:
     with Wait(f"checking the backup of {database.name}", "backing up the last commits") as wait:
         with contextlib.suppress(volumes.ObjectDamagedError):  # the check reports what it cannot restore
             await volumes.Backup(process, database.volume).update()
-        result = await cycle.run(process, database, secrets, wait.update)
+        result = await restore_check.run(process, database, secrets, wait.update)
     if result.error:
         raise DatabaseError(f"the check of {database.name} failed: {result.error}")
 
@@ -368,7 +368,7 @@ async def wait_until_users_saved(process: Process, source: DatabaseDefined, secr
     if source.deleted or not client.find_primary(await client.load_server_reports(process, source)):
         return
     with Wait(f"reading the users of {source.name}"), contextlib.suppress(DatabaseError, TimeoutError):
-        async with asyncio.timeout(SAVE_TIMEOUT_S), access.open_session(process, source.name) as session:
+        async with asyncio.timeout(SAVE_TIMEOUT_S), primary_connection.open_session(process, source.name) as session:
             while True:
                 saved = await saved_accounts.load(process, secrets)
                 if saved and saved.rows == await saved_accounts.read(session.primary):
@@ -388,7 +388,7 @@ async def pass_users_on(process: Process, source: DatabaseDefined, secrets: keys
 async def describe_restored(process: Process, database: DatabaseDefined, secrets: keys.Keys) -> ConnectionInfo:
     """Writes the files for the clients of the restored `database`. The result lists the users that have changed."""
     connection_info = await creation.write_connection_info(process, database, secrets)
-    async with access.open_session(process, database.name) as session:
+    async with primary_connection.open_session(process, database.name) as session:
         saved = await saved_accounts.load(process, session.keys)
         changes = await saved_accounts.list_changes(session.primary, saved.restore_id) if saved else {}
     return msgspec.structs.replace(connection_info, changed_users=changes)
@@ -452,7 +452,7 @@ async def _wait_for_primary_snapshot(process: Process, source: DatabaseDefined) 
     if source.deleted or not client.find_primary(await client.load_server_reports(process, source)):
         return
     with Wait(f"backing up {source.name}") as wait:
-        await cycle.wait_until_gaps_close(process, source, wait.update)
+        await restore_check.wait_until_gaps_close(process, source, wait.update)
 
 
 async def _warn_if_unverified(process: Process, database: DatabaseDefined, secrets: keys.Keys, started_ms: int) -> bool:

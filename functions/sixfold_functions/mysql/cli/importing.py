@@ -17,7 +17,7 @@ from sixfold import errors
 from sixfold.cli.command import Result, View, command, table
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold_functions.mysql import access, accounts, topics
+from sixfold_functions.mysql import accounts, primary_connection, topics
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.cli.creation import Database
 from sixfold_functions.mysql.dumps.loader import Loader
@@ -64,16 +64,22 @@ async def import_dump(
     """
     if schema:
         accounts.check_schema(schema)
-    password = creation.read_password_file(password_file) if password_file else os.environ.get(access.PASSWORD_VARIABLE)
+    password = (
+        creation.read_password_file(password_file)
+        if password_file
+        else os.environ.get(primary_connection.PASSWORD_VARIABLE)
+    )
     if user and not password:
-        raise errors.UsageError(f"expected the user's password in --password-file or ${access.PASSWORD_VARIABLE}")
+        raise errors.UsageError(
+            f"expected the user's password in --password-file or ${primary_connection.PASSWORD_VARIABLE}"
+        )
     with _open_dump(file) as dump:
-        definition, keys = await access.load_database(process, database)
+        definition, keys = await primary_connection.load_database(process, database)
         if user or password_file:
             name = accounts.parse_account(user or accounts.ADMIN).user
-            connection, _ = await access.connect(process, definition, keys, name, password)
+            connection, _ = await primary_connection.connect(process, definition, keys, name, password)
         else:
-            connection, _, _ = await access.connect_as_admin(process, definition, keys)
+            connection, _, _ = await primary_connection.connect_as_admin(process, definition, keys)
         loader = Loader(
             connection,
             schema or topics.get_schema_name(definition),

@@ -12,7 +12,7 @@ from sixfold import errors
 from sixfold.cli import output
 from sixfold.cli.command import Result
 from sixfold.process import Process
-from sixfold_functions.mysql import access
+from sixfold_functions.mysql import primary_connection
 from sixfold_functions.mysql.cli.creation import Name
 
 # The timers count picoseconds. The row without a digest sums up the statements for which the table had no room.
@@ -48,7 +48,7 @@ async def queries(
 
     Example:  sixfold mysql queries shop --limit 5
     """
-    async with access.open_session(process, name) as (database, _, connection):
+    async with primary_connection.open_session(process, name) as (database, _, connection):
         if await connection.values("SELECT @@performance_schema") != ["1"]:
             raise errors.UsageError(
                 "expected performance_schema to be ON, found OFF; turn it on: sixfold mysql settings reset "

@@ -21,7 +21,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.machine import clock
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import access, client, election, instances, keys, settings, topics
+from sixfold_functions.mysql import client, election, instances, keys, primary_connection, settings, topics
 from sixfold_functions.mysql.cli import backups, creation, processes, verify
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.rows import catalog
@@ -109,7 +109,7 @@ async def _exchange(
         settings={**source.settings, settings.EVENT_SCHEDULER: "OFF"},  # an event could delete what is to be kept
     )
     now_ms = clock.now_ms(process.clock)
-    async with access.open_session(process, restored_name) as session:
+    async with primary_connection.open_session(process, restored_name) as session:
         rows = [
             msgspec.structs.replace(
                 table,

@@ -16,7 +16,7 @@ from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
-from sixfold_functions.mysql import access, client, settings, topics
+from sixfold_functions.mysql import client, primary_connection, settings, topics
 from sixfold_functions.mysql.cli import restart
 from sixfold_functions.mysql.cli.creation import Database
 
@@ -53,7 +53,7 @@ async def show(
     definition = await topics.load_definition(process, database)
     current: dict[str, str] = {}
     if show_all:
-        async with access.open_session(process, definition.name) as session:
+        async with primary_connection.open_session(process, definition.name) as session:
             current = await settings.read_values(session.primary)
             (current[settings.EVENT_SCHEDULER],) = await session.primary.values("SELECT @@event_scheduler")
     return await _build_result(process, definition, {name: current[name] for name in settings.NAMES if name in current})
@@ -78,7 +78,7 @@ async def set_values(
             raise errors.UsageError(f"expected NAME=VALUE, found {assignment[:100]!r}")
         values[settings.parse_name(name)] = value
     definition = await topics.load_definition(process, database)
-    async with access.open_session(process, definition.name) as session:
+    async with primary_connection.open_session(process, definition.name) as session:
         checked = {name: await settings.validate(session.primary, name, value) for name, value in values.items()}
     return await _change(process, definition.name, checked)
 

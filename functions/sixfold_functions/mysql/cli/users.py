@@ -16,7 +16,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.mysql import access, accounts, client, connection_files, keys, topics
+from sixfold_functions.mysql import accounts, client, connection_files, keys, primary_connection, topics
 from sixfold_functions.mysql.accounts import Account
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.cli.creation import Database, Name
@@ -59,7 +59,7 @@ def _get_password_path(process: Process, database: DatabaseDefined, account: Acc
 
 
 async def _set_password(
-    process: Process, session: access.Session, verb: str, account: Account, password_file: Path | None
+    process: Process, session: primary_connection.Session, verb: str, account: Account, password_file: Path | None
 ) -> Path:
     """Runs CREATE USER or ALTER USER with the password in `password_file`, or a random one. Returns its file."""
     password = creation.read_password_file(password_file) if password_file else secrets.token_hex(16)
@@ -77,12 +77,12 @@ def _render_users(users: list[accounts.User]) -> Result:
     return Result(users, table(users, {"user": "name", "roles": "roles"}))
 
 
-async def _render_user(session: access.Session, account: Account) -> Result:
+async def _render_user(session: primary_connection.Session, account: Account) -> Result:
     user = await accounts.describe_user(session.primary, account)
     return Result(user, _render_users([user]).view)
 
 
-async def _render_login(session: access.Session, account: Account, path: Path) -> Result:
+async def _render_login(session: primary_connection.Session, account: Account, path: Path) -> Result:
     user = await accounts.describe_user(session.primary, account)
     login = Login(name=user.name, roles=user.roles, password_file=str(path))
     return Result(login, f"user {user.name} ({', '.join(user.roles) or 'no role'}) has the password in {path}")
@@ -111,7 +111,7 @@ async def create_user(
     account = accounts.parse_account(user)
     if schema and not role:
         raise errors.UsageError("expected --role with --schema")
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         schema = schema or topics.get_schema_name(session.database)
         if role:
             accounts.check_role(role, schema)
@@ -131,7 +131,7 @@ async def list_users(process: Process, database: Database = "") -> Result:
 
     Example:  sixfold mysql users list
     """
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         return _render_users(await accounts.list_users(session.primary))
 
 
@@ -144,7 +144,7 @@ async def grant(process: Process, user: User, role: Role, schema: RoleSchema = "
     account = accounts.parse_account(user)
     if role != accounts.MONITOR and role in accounts.ROLES:
         _reject_admin(account)
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         await accounts.check_user(session.primary, account)
         await accounts.grant(session.primary, account, role, schema or topics.get_schema_name(session.database))
         return await _render_user(session, account)
@@ -167,7 +167,7 @@ async def revoke(
         _reject_admin(account)
     elif schema:
         raise errors.UsageError("expected either --schema or --monitor, found both")
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         await accounts.check_user(session.primary, account)
         schema = schema or topics.get_schema_name(session.database)
         await accounts.revoke(session.primary, account, None if monitor else schema)
@@ -187,7 +187,7 @@ async def delete_user(
     """
     account = accounts.parse_account(user)
     _reject_admin(account)
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         await accounts.check_user(session.primary, account)
         if not force and (count := await accounts.count_definitions(session.primary, account)):
             raise errors.UsageError(
@@ -212,7 +212,7 @@ async def create_schema(
     """
     accounts.check_schema(schema)
     options = f" COLLATE {protocol.quote(collation)}" if collation else ""
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         await session.primary.execute(f"CREATE DATABASE {protocol.quote_name(schema)}{options}")
     return Result({"created": schema}, f"schema {schema} is created")
 
@@ -223,7 +223,7 @@ async def list_schemas(process: Process, database: Database = "") -> Result:
 
     Example:  sixfold mysql schemas list
     """
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         schemas = await accounts.list_schemas(session.primary)
     return Result(schemas, table(schemas, {"schema": "name", "collation": "collation", "tables": "tables"}))
 
@@ -240,7 +240,7 @@ async def delete_schema(
     Example:  sixfold mysql schemas delete billing --yes
     """
     accounts.check_schema(schema)
-    async with access.open_session(process, database) as session:
+    async with primary_connection.open_session(process, database) as session:
         if any(subscription.schema == schema for subscription in session.database.rows):
             raise errors.UsageError(f"tables of {schema} publish row events; see: sixfold mysql rows list")
         question = f"Delete the schema {schema} with {await accounts.count_tables(session.primary, schema)} tables?"
@@ -273,7 +273,7 @@ async def rotate(
     if certificates and user:
         raise errors.UsageError("expected either --user or --certificates, found both")
     if user not in ("", accounts.REPLICA) and (account := accounts.parse_account(user)) != Account(accounts.ADMIN):
-        async with access.open_session(process, name) as session:
+        async with primary_connection.open_session(process, name) as session:
             await accounts.check_user(session.primary, account)
             path = await _set_password(process, session, "ALTER", account, password_file)
             return await _render_login(session, account, path)
@@ -287,13 +287,13 @@ async def rotate(
         raise errors.UsageError("--password-file is for users of your own; this secret derives from the data key")
     async with topics.lock_database(process, name):
         if secret == accounts.ADMIN:
-            async with access.open_session(process, name) as session:
+            async with primary_connection.open_session(process, name) as session:
                 database = await _store_next_version(process, session.database, session.keys, secret)
                 clause = accounts.format_password(session.keys.derive_password(secret))
                 await session.primary.execute(f"ALTER USER {Account(secret).sql} {clause}")
                 connection_info = connection_files.write(process, database, session.keys)
         else:
-            database, database_keys = await access.load_database(process, name)
+            database, database_keys = await primary_connection.load_database(process, name)
             database = await _store_next_version(process, database, database_keys, secret)
             connection_info = connection_files.write(process, database, database_keys)
             await client.wait_until_applied(
@@ -321,7 +321,7 @@ async def update_time_zones(process: Process, name: Name = "") -> Result:
 
     Example:  sixfold mysql update-time-zones shop
     """
-    async with access.open_session(process, name) as session:
+    async with primary_connection.open_session(process, name) as session:
         with Wait("loading the time zones"):
             count = await time_zones.load(session.primary)
     return Result(

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sixfold.process import Process
 from sixfold_events.types.mysql import Cascade, DatabaseDefined
-from sixfold_functions.mysql import access
+from sixfold_functions.mysql import primary_connection
 from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, columns, protocol
@@ -74,7 +74,7 @@ async def open_connection(
     Raises RowError if a query on it names a table that cannot be read. Also raises DatabaseError.
     """
     try:
-        primary, _ = await access.connect(process, database, keys)
+        primary, _ = await primary_connection.connect(process, database, keys)
         with contextlib.closing(primary):
             await primary.execute(_SESSION)
             yield primary

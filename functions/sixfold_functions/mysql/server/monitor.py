@@ -20,7 +20,7 @@ from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication import cancelled_commits
 from sixfold_functions.mysql.replication.protocol import Connection
-from sixfold_functions.mysql.server.withdrawals import SessionCloser
+from sixfold_functions.mysql.server.revoked_sessions import SessionCloser
 
 SAMPLE_S = 1.0
 VALUE_CHARS_MAX = 200

@@ -186,7 +186,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
     """
     from sixfold_functions.deploy import client as deploy
     from sixfold_functions.pipeline.build import buildspec
-    from sixfold_functions.pipeline.source import definition, triggers
+    from sixfold_functions.pipeline.source import pipeline_yaml, triggers
 
     def read_file(path: Path) -> bytes:
         try:
@@ -197,7 +197,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
 
     warnings: list[str] = []
     problems: list[str] = []
-    declaration = definition.parse(
+    declaration = pipeline_yaml.parse(
         read_file(file),
         file.resolve().parent.name,
         "the default branch",
@@ -209,7 +209,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
             source = action.configuration.get("BuildspecOverride", "") if action.provider == "CodeBuild" else ""
             if model.is_inline_buildspec(source):
                 warnings += buildspec.parse(source.encode(), f"the buildspec of {action.name}", strict=True).warnings
-            elif source and action.input_artifacts[0].name == definition.SOURCE:
+            elif source and action.input_artifacts[0].name == pipeline_yaml.SOURCE:
                 path = file.parent / source
                 warnings += buildspec.parse(read_file(path), str(path), strict=True).warnings
             elif action.provider == "CodeDeploy":

@@ -8,7 +8,7 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_events.unique_ids import RepositoryId, to_pipeline_id
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog
-from sixfold_functions.pipeline.source import definition, triggers
+from sixfold_functions.pipeline.source import pipeline_yaml, triggers
 
 
 async def has_no_effect(change: triggers.Change, ctx: Context) -> bool:
@@ -40,6 +40,6 @@ def _open_checked_pushes(_process: Process) -> dict[RepositoryId, tuple[int, boo
 
 
 async def _has_pipeline_file(repositories: git.GitRepositories, name: str) -> bool:
-    paths = await repositories.run(name, "for-each-ref", f"--format=%(objectname):{definition.FILE}")
+    paths = await repositories.run(name, "for-each-ref", f"--format=%(objectname):{pipeline_yaml.FILE}")
     types = await repositories.run(name, "cat-file", "--batch-check=%(objecttype)", stdin=paths)
     return b"blob" in types.splitlines()

@@ -30,7 +30,7 @@ from sixfold_functions.pipeline.model import (
     Patterns,
     derive_id,
 )
-from sixfold_functions.pipeline.source import definition
+from sixfold_functions.pipeline.source import pipeline_yaml
 from sixfold_functions.shared.policy.wildcards import matches_path
 
 Change = GitPushed | PullRequestChanged
@@ -64,7 +64,7 @@ def resolve_origin(repositories: git.GitRepositories, repository: str, revision:
 @functools.lru_cache(maxsize=16)
 def _parse_cached(text: bytes, repository: str, default_branch: str) -> Declaration:
     """Parses a `pipeline.yaml` without buildspecs. The result is cached, because most pushes do not change the file."""
-    return definition.parse(text, repository, default_branch)
+    return pipeline_yaml.parse(text, repository, default_branch)
 
 
 def read_declaration(repositories: git.GitRepositories, origin: Origin) -> Declaration | str | None:
@@ -73,15 +73,15 @@ def read_declaration(repositories: git.GitRepositories, origin: Origin) -> Decla
     Returns an error message if the file is invalid, and None if the file is missing.
     """
     try:
-        text = repositories.file(origin.repository, origin.commit, definition.FILE)
+        text = repositories.file(origin.repository, origin.commit, pipeline_yaml.FILE)
         default_branch = repositories.read_default_branch(origin.repository)
         if b"buildspec" not in text:
             return _parse_cached(text, origin.repository, default_branch)
         read_file = functools.partial(repositories.file, origin.repository, origin.commit)
-        return definition.parse(text, origin.repository, default_branch, read_file=read_file)
+        return pipeline_yaml.parse(text, origin.repository, default_branch, read_file=read_file)
     except git.FileNotInCommitError:
         return None
-    except (git.TooLargeError, definition.DocumentError) as error:
+    except (git.TooLargeError, pipeline_yaml.DocumentError) as error:
         return str(error)
 
 
@@ -410,11 +410,11 @@ async def start(
     repositories = await process.resources.get(git.open_repositories)
 
     def load_origin() -> Origin:
-        if head := (heads or {}).get(definition.SOURCE):
+        if head := (heads or {}).get(pipeline_yaml.SOURCE):
             _, branch, commit = head.split(":")
             return resolve_origin(repositories, name, commit, f"refs/heads/{branch}")
         revision = (
-            ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
+            ref or request.revisions.get(pipeline_yaml.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
         )
         full_ref = _to_full_ref(revision, functools.partial(repositories.read_ref, name))
         repositories.resolve(name, revision)  # rejects a ref that could stand in for a commit
@@ -423,7 +423,7 @@ async def start(
     origin = await asyncio.to_thread(load_origin)
     declaration = await asyncio.to_thread(read_declaration, repositories, origin)
     if declaration is None:
-        raise UsageError(f"commit {origin.commit[:12]} of repository '{name}' has no {definition.FILE}; push one")
+        raise UsageError(f"commit {origin.commit[:12]} of repository '{name}' has no {pipeline_yaml.FILE}; push one")
     if isinstance(declaration, str):
         raise UsageError(declaration)
     return msgspec.structs.replace(

@@ -1,1 +1,1 @@
-"""Turns a project into a version: packs it, locks and installs its dependencies, and checks it before a release."""
+"""Turns a project into a version: packs it, and locks and installs its dependencies."""

@@ -30,8 +30,8 @@ from sixfold.machine.extras import RELEASED_MARKER
 from sixfold.process import Process
 from sixfold_functions.serverless.build import requirements, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.serverless.build.installer import Installer, Lock
 from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.build.uv_commands import Installer, Lock
 from sixfold_functions.serverless.isolation.launches import create_directory
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.shared.programs import sandbox

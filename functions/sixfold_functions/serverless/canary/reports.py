@@ -23,7 +23,7 @@ from sixfold.telemetry.metrics import (
 from sixfold_events import DecodeError
 from sixfold_events.records.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
-from sixfold_functions.serverless.canary.trial import STEP_S_MAX
+from sixfold_functions.serverless.canary.duration import STEP_S_MAX
 from sixfold_functions.serverless.canary.verdict import Sample, StepSample
 
 

@@ -23,7 +23,7 @@ GAP_S_MAX = 45.0
 """A release does not wait for calls that are further apart, such as those of a schedule of one minute."""
 WAIT_S_MIN = 5.0
 WAIT_S_MAX = 55.0
-"""Less than `trial.EVIDENCE_S`, after which a canary that still waits fails."""
+"""Less than `duration.EVIDENCE_S`, after which a canary that still waits fails."""
 
 
 class Traffic(NamedTuple):

@@ -19,8 +19,8 @@ from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.worker.control.pause import PauseReader
 from sixfold_events.types.system import ProcessMetricsReported
+from sixfold_functions.serverless.canary.duration import Trial
 from sixfold_functions.serverless.canary.reports import Reports, decode_reports
-from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.desired import WorkerSpec, Workload, list_workloads

@@ -1,4 +1,4 @@
-"""How many workers one function has now: none while it sleeps (`waker.py`), or what its load needs (`scaling.py`)."""
+"""How many workers one function has now: none while it sleeps (`waker.py`), or what its load needs (`worker_count.py`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sixfold.topics import TICKS
 from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host import waker as wakers
 from sixfold_functions.serverless.host.fork_server import read_timeout_s
-from sixfold_functions.serverless.host.scaling import Room, Scaler, Shortage
+from sixfold_functions.serverless.host.worker_count import Room, Scaler, Shortage
 from sixfold_functions.serverless.load import Idle, Load
 from sixfold_functions.serverless.model import Sleep
 

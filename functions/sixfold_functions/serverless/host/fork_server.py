@@ -21,7 +21,7 @@ from sixfold.concurrency.descriptors import wait_until_ready
 from sixfold.concurrency.tasks import shield
 from sixfold.machine import platform
 from sixfold.process import Process
-from sixfold.supervisor import child, fork_channel, spawn, startup
+from sixfold.supervisor import child, fork_channel, spawn, startup_values
 from sixfold_functions.serverless.host.output import Output
 from sixfold_functions.serverless.isolation.launches import Launch
 from sixfold_functions.serverless.isolation.limits import Limits
@@ -133,7 +133,7 @@ class ForkServer:
         argument: msgspec.Struct,
         name: str,
         variables: Mapping[str, str] = {},
-        descriptors: Mapping[startup.Key, int] = {},
+        descriptors: Mapping[startup_values.Key, int] = {},
     ) -> ForkedChild:
         """Forks a process that calls `entry`, a `module:function`, with `argument` as JSON and with its `Channel`.
 
@@ -149,7 +149,7 @@ class ForkServer:
                 arguments=(msgspec.json.encode(argument).decode(),),
                 added={**variables, "TMPDIR": str(visible_path)},
                 removed=(),
-                descriptors=(startup.Key.CHANNEL_FD, *descriptors),
+                descriptors=(startup_values.Key.CHANNEL_FD, *descriptors),
             )
             with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
                 status, server_status = _create_socket_pair(own_ends, other_ends)
@@ -213,7 +213,7 @@ async def _open_fork_server(
                     },
                     directory=launch.directory,
                     output=output.writer.fileno(),
-                    descriptors={startup.Key.FORKSERVER_FD: server_end.fileno()},
+                    descriptors={startup_values.Key.FORKSERVER_FD: server_end.fileno()},
                 )
             )
         stack.push_async_callback(_stop_server, server, channel)

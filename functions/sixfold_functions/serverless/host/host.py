@@ -14,12 +14,12 @@ from sixfold.bus.base import BusError
 from sixfold.concurrency.backoff import Backoff
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
-from sixfold.worker.runner import Reporter
+from sixfold.worker.lifecycle import Reporter
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.platform import Platform
-from sixfold_functions.serverless.host.scaling import Shortage
 from sixfold_functions.serverless.host.waker import Waker
+from sixfold_functions.serverless.host.worker_count import Shortage
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
 from sixfold_functions.serverless.model import FunctionStatus
 

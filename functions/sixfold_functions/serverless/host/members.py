@@ -11,7 +11,7 @@ import asyncio
 
 from sixfold.bus import supports_static_membership
 from sixfold.process import Process
-from sixfold.supervisor import startup
+from sixfold.supervisor import startup_values
 
 
 class Members:
@@ -25,9 +25,9 @@ class Members:
         """Prefixes of members that may be left in the group; at first, those of an earlier process of this host."""
         self._removing = asyncio.Lock()
 
-    def build_startup_values(self, slot: int) -> dict[startup.Key, str]:
+    def build_startup_values(self, slot: int) -> dict[startup_values.Key, str]:
         """Returns the values that give the worker with the number `slot` its name in the group."""
-        return {startup.Key.MEMBER: self._format_name(slot)} if supports_static_membership(self._bus.url) else {}
+        return {startup_values.Key.MEMBER: self._format_name(slot)} if supports_static_membership(self._bus.url) else {}
 
     def _format_name(self, slot: int) -> str:
         return f"{self._prefix}{slot}.worker"

@@ -13,7 +13,7 @@ from typing import Literal
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
-from sixfold.supervisor import spawn, startup
+from sixfold.supervisor import spawn, startup_values
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
@@ -191,7 +191,7 @@ class Worker:
                 entry=_ENTRY,
                 argument=self._build_arguments(server),
                 name=self.name,
-                variables=startup.add(launch.environment, self._members.build_startup_values(self.slot)),
+                variables=startup_values.add(launch.environment, self._members.build_startup_values(self.slot)),
                 descriptors=launch.descriptors,
             )
             self._has_process = True

@@ -16,8 +16,8 @@ from sixfold.topics import TICKS
 from sixfold_functions.serverless.desired import WorkerSpec, Workload, build_predecessor
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.platform import Platform, WorkerInfo, Workers
-from sixfold_functions.serverless.host.scaling import Room, Shortage
 from sixfold_functions.serverless.host.waker import Waker
+from sixfold_functions.serverless.host.worker_count import Room, Shortage
 from sixfold_functions.serverless.model import FunctionStatus
 
 _RETRY_S = 1.0

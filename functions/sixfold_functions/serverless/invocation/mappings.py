@@ -20,7 +20,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.invocation.context import BatchContext
 from sixfold.machine import clock as clocks
 from sixfold.worker.failures.retry import AbandonedError
-from sixfold.worker.runner import RunningFunctions
+from sixfold.worker.lifecycle import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested
 from sixfold_functions.aws_lambda.asynchronous import check_outcome
 from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED

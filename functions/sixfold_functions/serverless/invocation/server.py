@@ -17,7 +17,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.machine import platform
 from sixfold.process import Process
 from sixfold.worker.control.settings import DEFAULT
-from sixfold.worker.runner import Reporter, RunningFunctions
+from sixfold.worker.lifecycle import Reporter, RunningFunctions
 from sixfold_functions.aws_lambda.event_source_mappings import EventSourceMappingRunner
 from sixfold_functions.serverless.invocation import connection, mappings
 from sixfold_functions.serverless.invocation.invoker import Invoker

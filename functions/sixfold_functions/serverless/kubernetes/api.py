@@ -18,9 +18,9 @@ from lightkube.types import CascadeType, PatchType
 from sixfold import errors
 from sixfold.concurrency.backoff import Backoff
 from sixfold.machine.clock import Clock
-from sixfold_functions.serverless.kubernetes import deployments, objects, pods
+from sixfold_functions.serverless.kubernetes import deployments, objects, pod_status
 from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
-from sixfold_functions.serverless.kubernetes.pods import PodState
+from sixfold_functions.serverless.kubernetes.pod_status import PodState
 
 _WATCH_S = 120.0
 """After this time, the objects are listed again, in case the watch has stalled."""
@@ -58,7 +58,7 @@ class Api:
         self._clock = clock
         self._objects: dict[str, dict[str, Any]] = {}
         """By kind and name."""
-        self._events: dict[str, list[pods.Event]] = {}
+        self._events: dict[str, list[pod_status.Event]] = {}
         """Those of the pending pods, by name."""
 
     @property
@@ -191,13 +191,14 @@ class Api:
                 self._events = {name: await self._list_events(name) for name in pending & earlier}
                 self._update()
 
-    async def _list_events(self, pod: str) -> list[pods.Event]:
+    async def _list_events(self, pod: str) -> list[pod_status.Event]:
         listing = self._client.list(core_v1.Event, fields={"involvedObject.kind": "Pod", "involvedObject.name": pod})
-        return [pods.Event(event.reason or "", event.message or "") async for event in listing]
+        return [pod_status.Event(event.reason or "", event.message or "") async for event in listing]
 
     def _update(self) -> None:
         self.pods = {
-            name: pods.describe(pod, self._events.get(name, ())) for name, pod in self._objects.get("Pod", {}).items()
+            name: pod_status.describe(pod, self._events.get(name, ()))
+            for name, pod in self._objects.get("Pod", {}).items()
         }
         self.deployments = {
             name: deployments.describe(item) for name, item in self._objects.get("Deployment", {}).items()

@@ -19,7 +19,7 @@ from sixfold_functions.serverless.build import images
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.kubernetes import objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError
-from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
+from sixfold_functions.serverless.kubernetes.pod_status import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, CheckReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import NEW_NODE_S
 from sixfold_functions.serverless.model import Version

@@ -29,7 +29,7 @@ from sixfold.gateway.routes import Gateway
 from sixfold.generate.release_controller import PORT
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control import settings
 from sixfold.workflows.functions import list_functions
 from sixfold_functions.serverless.capability import capability
@@ -57,7 +57,7 @@ async def run_controller(process: Process) -> None:
         leader = Leader(process, api.namespace)
         await stack.enter_async_context(leader.open(f"{NAME}.{socket.gethostname()}"))
         await process.require_bus().create_topics([reports.TOPIC])
-        await runner.create_topics(process.require_bus(), list_functions(release), CATALOG.topic_settings.values())
+        await lifecycle.create_topics(process.require_bus(), list_functions(release), CATALOG.topic_settings.values())
         server = FunctionServer(host="0.0.0.0", port=PORT, data_dir=process.data_dir)  # noqa: S104 (for the probes)
         gateway_process = dataclasses.replace(process, name=f"{NAME}.gateway", stopping=asyncio.Event())
         create_app = functools.partial(_create_app, server, gateway_process, api, leader)
@@ -77,7 +77,7 @@ async def _lead(process: Process, api: Api, leader: Leader) -> None:
     process.member = NAME
     # The priority is above that of a `sixfold up` that was started on this bus by mistake.
     worker_settings = dataclasses.replace(settings.DEFAULT, placement=Placement(priority=1))
-    workflow = runner.run_functions(
+    workflow = lifecycle.run_functions(
         process,
         list_functions(release),
         stopping=process.stopping,

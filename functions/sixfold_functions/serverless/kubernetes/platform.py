@@ -26,7 +26,7 @@ from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.kubernetes import assignments, checks, objects
 from sixfold_functions.serverless.kubernetes.api import Api, ApiRejectedError, ApiUnavailableError
 from sixfold_functions.serverless.kubernetes.deployments import DeploymentState
-from sixfold_functions.serverless.kubernetes.pods import is_over_quota
+from sixfold_functions.serverless.kubernetes.pod_status import is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, SILENT_TICKS, PodReport, Reports
 from sixfold_functions.serverless.kubernetes.workers import PodWorkers
 from sixfold_functions.serverless.model import Assignment, CheckResult, TableExport, Version

@@ -13,7 +13,7 @@ from sixfold_functions.serverless.catalog import ASSIGNMENTS, FUNCTIONS, STATUS,
 from sixfold_functions.serverless.desired import WorkerSpec
 from sixfold_functions.serverless.host.platform import OnLoad, WorkerInfo
 from sixfold_functions.serverless.kubernetes import assignments
-from sixfold_functions.serverless.kubernetes.pods import PodState, is_over_quota
+from sixfold_functions.serverless.kubernetes.pod_status import PodState, is_over_quota
 from sixfold_functions.serverless.kubernetes.reports import LOST_TICKS, PodReport, Reports, WorkerReport
 from sixfold_functions.serverless.model import Assignment, WorkerStatus
 

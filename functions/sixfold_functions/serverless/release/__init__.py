@@ -1,1 +1,1 @@
-"""Releases and rollbacks: their plan, their workflow, their routes and their commands."""
+"""Releases and rollbacks: their workflow and its steps, their routes, and their output in a terminal."""

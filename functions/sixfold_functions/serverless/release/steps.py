@@ -19,7 +19,7 @@ from sixfold.concurrency.tasks import race, shield
 from sixfold.machine import clock as clocks
 from sixfold.worker.control.settings import HANDOVER_MAX_S
 from sixfold_functions.serverless import changes
-from sixfold_functions.serverless.canary.trial import DefaultTrial, Trial
+from sixfold_functions.serverless.canary.duration import DefaultTrial, Trial
 from sixfold_functions.serverless.catalog import (
     ALIASES,
     APPLICATIONS,

@@ -23,7 +23,7 @@ import msgspec
 
 from sixfold import bus, capability, errors
 from sixfold.machine import platform
-from sixfold.supervisor import fork_channel, forkserver, spawn, startup
+from sixfold.supervisor import fork_channel, forkserver, spawn, startup_values
 from sixfold_functions.serverless.sandboxed import worker
 from sixfold_functions.serverless.sandboxed.protocol import FORKED, Setup
 
@@ -58,7 +58,7 @@ def main() -> None:
     with contextlib.suppress(ConnectionError):
         forkserver.send_response(host, spawn.ForkResponse())
     if (request := _serve(host)) is not None:
-        end = socket.socket(fileno=startup.pop_descriptor(os.environ, startup.Key.CHANNEL_FD))
+        end = socket.socket(fileno=startup_values.pop_descriptor(os.environ, startup_values.Key.CHANNEL_FD))
         end.set_inheritable(False)
         capability.resolve(request.module)(request.arguments[0].encode(), fork_channel.Channel(end))
 

@@ -10,7 +10,7 @@ from sixfold.bus.base import TopicPartition
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.worker.control.pause import PauseReader
-from sixfold.worker.runner import FunctionRunner, RunningFunctions
+from sixfold.worker.lifecycle import FunctionRunner, RunningFunctions
 from sixfold_functions.serverless.load import Idle, Load
 
 INTERVAL_S = 1.0

@@ -24,10 +24,10 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
-from sixfold.supervisor import entrypoint, forkserver, startup
+from sixfold.supervisor import entrypoint, forkserver, startup_values
 from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
-from sixfold.worker import runner
+from sixfold.worker import lifecycle
 from sixfold.worker.control.settings import DEFAULT
 from sixfold_functions.serverless.sandboxed import load_monitor
 from sixfold_functions.serverless.sandboxed.protocol import Failed, Retire, WorkerArguments
@@ -59,7 +59,7 @@ def load_application(module_file: str) -> Application:
 def main(argument: bytes, channel: Channel) -> None:
     """Runs a worker until it is asked to stop. `argument` is `WorkerArguments` as JSON."""
     os.environ[logs.FORMAT_VARIABLE] = "json"
-    structlog.contextvars.bind_contextvars(process=startup.get(os.environ, startup.Key.NAME))
+    structlog.contextvars.bind_contextvars(process=startup_values.get(os.environ, startup_values.Key.NAME))
     with contextlib.closing(channel):
         base.serve_program(_run_process(msgspec.json.decode(argument, type=WorkerArguments), channel))
 
@@ -107,7 +107,7 @@ async def _run_function(
         stopping = asyncio.Event()
         topics = application.catalog.topic_settings.values()
         work = asyncio.create_task(
-            runner.run_functions(
+            lifecycle.run_functions(
                 process,
                 [function],
                 stopping=stopping,
@@ -120,7 +120,7 @@ async def _run_function(
         reports = asyncio.create_task(load_monitor.report_load(process, function.name, channel.send), name="load")
         retirement = asyncio.create_task(_wait_for_stop(process, channel, is_open, stopping), name="retirement")
         try:
-            running = await process.resources.get(runner.RunningFunctions)
+            running = await process.resources.get(lifecycle.RunningFunctions)
             while not work.done() and not (is_open.is_set() and running.check_started()):
                 await asyncio.wait([work], timeout=_START_POLL_INTERVAL_S)
             if not work.done():
@@ -148,7 +148,7 @@ async def _prepare(process: Process, function: AnyFunction, catalog: Catalog) ->
     if isinstance(function, LambdaFunction):
         environments = await process.resources.get(ExecutionEnvironments)
         await environments.prepare(function.configuration)
-    await runner.create_client_topics(process.require_bus(), [function], catalog)
+    await lifecycle.create_client_topics(process.require_bus(), [function], catalog)
 
 
 @contextlib.asynccontextmanager

@@ -1,4 +1,4 @@
-"""`sixfold volume …`: append, read, status, stop and start."""
+"""`sixfold volume …`: append, read, status and replace."""
 
 from __future__ import annotations
 

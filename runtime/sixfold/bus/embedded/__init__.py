@@ -1,8 +1,9 @@
 """The embedded bus: a durable log in one SQLite file, for one machine.
 
-One process owns the file (`server`). Its `broker` thread commits the writes of all processes in groups, wakes waiting
-readers, and coordinates consumer groups (`group_coordinator`). All processes, including the owner, use it through a
-Unix socket (`connection`). If the owner dies, another process takes over and the others reconnect.
+One process owns the file. There, `server.py` holds the lock and the Unix socket, `broker.py` executes requests and
+commits writes in groups, `storage.py` keeps the records in SQLite, and `group_coordinator.py` assigns partitions. All
+processes, including the owner, are clients: `bus.py` implements `Bus`, and `connection.py` sends its requests. If the
+owner dies, `connection.py` takes over or reconnects, and sends unanswered requests again.
 """
 
 from __future__ import annotations

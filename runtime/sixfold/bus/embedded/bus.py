@@ -10,7 +10,7 @@ from typing import Self
 
 import msgspec
 
-from sixfold.bus import changes, validation
+from sixfold.bus import export_format, validation
 from sixfold.bus.base import (
     ANY_PARTITION,
     EARLIEST,
@@ -31,7 +31,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.embedded import Settings, client, consumer, get_socket_path, protocol
+from sixfold.bus.embedded import Settings, consumer, get_socket_path, protocol, topic_cache
 from sixfold.bus.embedded.channel import EmbeddedChannel
 from sixfold.bus.embedded.connection import BrokerConnection
 from sixfold.bus.embedded.group_consumer import GroupConsumer
@@ -40,14 +40,14 @@ from sixfold.machine import clock as clocks
 
 
 class EmbeddedExporter:
-    """Reads the changes of the embedded bus page by page, for a backup. Implements `changes.Exporter`."""
+    """Reads the changes of the embedded bus page by page, for a backup. Implements `export_format.Exporter`."""
 
     def __init__(self, connection: BrokerConnection, export_id: int, without: Sequence[str]) -> None:
         self._connection = connection
         self._export_id = export_id
         self._without = tuple(without)
 
-    async def read(self, positions: Mapping[str, int]) -> changes.Page:
+    async def read(self, positions: Mapping[str, int]) -> export_format.Page:
         request = protocol.Export(number=self._export_id, positions=dict(positions), without=self._without)
         return (await self._connection.call(request, protocol.Exported)).page
 
@@ -62,7 +62,7 @@ class EmbeddedBus:
         self._settings = settings or Settings()
         self._directory = directory.absolute()
         self._connection = BrokerConnection(self._directory, self._settings, clock)
-        self._topic_cache = client.TopicCache(self._connection, self._settings, clock)
+        self._topic_cache = topic_cache.TopicCache(self._connection, self._settings, clock)
         self._exporter_count = 0
 
     @property
@@ -216,7 +216,7 @@ class EmbeddedBus:
         request = protocol.ScanState(group=group, table=table, partition=partition, start=start, end=end, limit=limit)
         return await consumer.scan_state(self._connection, request)
 
-    def open_exporter(self, without: Sequence[str]) -> changes.Exporter:
+    def open_exporter(self, without: Sequence[str]) -> export_format.Exporter:
         """Starts an export of this bus, for a backup.
 
         `without` is a list of regular expressions. A topic or group is left out if its whole name matches one of them.

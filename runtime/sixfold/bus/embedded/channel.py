@@ -12,7 +12,7 @@ import structlog
 
 from sixfold import errors
 from sixfold.bus.base import BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
-from sixfold.bus.embedded.client import TopicCache
+from sixfold.bus.embedded.topic_cache import TopicCache
 
 RECORDS_MAX = 500
 """Maximum records that `receive` returns."""

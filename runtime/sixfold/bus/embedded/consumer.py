@@ -32,7 +32,7 @@ from sixfold.bus.base import (
     decode_outputs,
 )
 from sixfold.bus.embedded import connection, protocol, record_batch
-from sixfold.bus.embedded.client import TopicCache
+from sixfold.bus.embedded.topic_cache import TopicCache
 
 # Fetch state: the waiting fetch, and earlier ones that may still be answered.
 

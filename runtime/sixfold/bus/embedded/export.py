@@ -1,4 +1,4 @@
-"""Export of the embedded log for a backup, and import into a new log. `sixfold.bus.changes` has the format.
+"""Export of the embedded log for a backup, and import into a new log. `sixfold.bus.export_format` has the format.
 
 An export is read in pages. The broker builds each page between two commits, so a complete page ends at the same moment
 for the whole log. For tables, the broker remembers which keys changed since the last page, but only in memory and only
@@ -16,7 +16,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, metadata, protocol, record_batch, storage
 from sixfold.machine import clock as clocks
@@ -65,7 +65,7 @@ class Exports:
             if len(export.changed) > CHANGED_KEYS_MAX:
                 del self._exports[name]
 
-    def build_page(self, session: int, request: protocol.Export) -> changes.Page:
+    def build_page(self, session: int, request: protocol.Export) -> export_format.Page:
         """Returns the next page of the bus's changes (topics, records and table rows) for a backup."""
         existing_export = self._exports.pop((session, request.number), None)
         group_ids = self._select_groups(request.group)
@@ -73,24 +73,24 @@ class Exports:
             existing_export = None
         export = existing_export or _Export(group_ids)
         self._set_exports(dict([*self._exports.items(), ((session, request.number), export)][-EXPORTS_MAX:]))
-        self._remaining_bytes = changes.PAGE_BYTES
+        self._remaining_bytes = export_format.PAGE_BYTES
         is_excluded = re.compile("|".join(request.without)).fullmatch
-        topics: list[changes.Topic] = []
+        topics: list[export_format.Topic] = []
         locations: dict[int, tuple[str, int]] = {}
         for name, topic in self._catalog.topics.items():
             if not is_excluded(name):
                 topic_id = str(topic.partitions[0])
                 starts = tuple(self._store.logs[partition_id].start for partition_id in topic.partitions)
-                topics.append(changes.Topic(topic_id, topic.spec, starts))
+                topics.append(export_format.Topic(topic_id, topic.spec, starts))
                 locations.update(
                     {partition_id: (topic_id, index) for index, partition_id in enumerate(topic.partitions)}
                 )
         positions = {
-            partition_id: request.positions.get(changes.format_position_key(*location), 0)
+            partition_id: request.positions.get(export_format.format_position_key(*location), 0)
             for partition_id, location in locations.items()
         }
         if any(position > self._store.logs[partition_id].end for partition_id, position in positions.items()):
-            return changes.Page(diverged=True)
+            return export_format.Page(diverged=True)
         groups = {
             group_id: name
             for group_id, name in self._store.execute("SELECT id, name FROM groups")
@@ -103,16 +103,18 @@ class Exports:
             for batch in self._read_batches(partition_id, location, positions[partition_id])
         ]
         rows = [
-            changes.Row(groups[key[0]], *key[1:], value) for key, value in self._read_rows(export) if key[0] in groups
+            export_format.Row(groups[key[0]], *key[1:], value)
+            for key, value in self._read_rows(export)
+            if key[0] in groups
         ]
-        return changes.Page(
+        return export_format.Page(
             topic_ids=[topic.id for topic in topics],
             topics=topics,
             batches=batches,
             clears_tables=existing_export is None,
             rows=rows,
             commits=[
-                changes.Commit(groups[group], *locations[partition], offset)
+                export_format.Commit(groups[group], *locations[partition], offset)
                 for group, partition, offset in self._store.execute("SELECT grp, partition, offset FROM offsets")
                 if group in groups and partition in locations
             ],
@@ -126,12 +128,12 @@ class Exports:
         group_id = self._store.execute("SELECT id FROM groups WHERE name = ?", (name,)).get
         return range(0) if group_id is None else range(group_id, group_id + 1)
 
-    def _read_batches(self, partition: int, location: tuple[str, int], position: int) -> Iterator[changes.Batch]:
+    def _read_batches(self, partition: int, location: tuple[str, int], position: int) -> Iterator[export_format.Batch]:
         log = self._store.logs[partition]
         if self._remaining_bytes > 0 and position < log.end:
             for stored in self._store.read(partition, max(position, log.start), self._remaining_bytes):
                 self._remaining_bytes -= len(stored.payload)
-                yield changes.Batch(*location, stored.base_offset, stored.last_offset, stored.payload)
+                yield export_format.Batch(*location, stored.base_offset, stored.last_offset, stored.payload)
 
     def _read_rows(self, export: _Export) -> Iterator[tuple[_Key, bytes | None]]:
         if export.scanned is not None and self._remaining_bytes > 0:
@@ -173,7 +175,7 @@ class EmbeddedImporter:
         self._names: dict[str, str] = {}
         """Names of the topics by their ids in the export."""
 
-    def apply(self, page: changes.Page) -> None:
+    def apply(self, page: export_format.Page) -> None:
         with self._translate_errors():
             for topic_id in self._names.keys() - set(self._names if page.topic_ids is None else page.topic_ids):
                 self._catalog.delete(self._names.pop(topic_id))
@@ -190,7 +192,7 @@ class EmbeddedImporter:
             if self._store.is_checkpoint_due:
                 self._store.checkpoint()
 
-    def _write(self, page: changes.Page, groups: Mapping[str, int]) -> None:
+    def _write(self, page: export_format.Page, groups: Mapping[str, int]) -> None:
         for topic in page.topics:
             for index, start in enumerate(topic.starts):
                 log = self._get_log(topic.id, index)
@@ -210,7 +212,7 @@ class EmbeddedImporter:
     def _get_log(self, topic_id: str, index: int) -> storage.PartitionLog:
         return self._store.logs[self._catalog.topics[self._names[topic_id]].partitions[index]]
 
-    def _append(self, batch: changes.Batch) -> None:
+    def _append(self, batch: export_format.Batch) -> None:
         log = self._get_log(batch.topic_id, batch.partition)
         base = batch.base_offset
         payload = batch.payload

@@ -16,7 +16,7 @@ import msgspec
 from sixfold import errors
 from sixfold.bus.base import BusUnavailableError, FencedError, Listener, TopicPartition
 from sixfold.bus.embedded import connection, consumer, protocol
-from sixfold.bus.embedded.client import TopicCache
+from sixfold.bus.embedded.topic_cache import TopicCache
 from sixfold.concurrency.tasks import cancel_and_wait
 
 

@@ -16,7 +16,7 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from sixfold import errors
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import (
     ANY_PARTITION,
     BusError,
@@ -454,7 +454,7 @@ class FetchFailed(_Message, tag=34, kw_only=True):
 
 class Exported(_Message, tag=39, kw_only=True):
     id: int
-    page: changes.Page
+    page: export_format.Page
 
 
 Call = (

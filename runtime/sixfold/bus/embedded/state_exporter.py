@@ -6,7 +6,7 @@ import collections
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from sixfold.bus import changes
+from sixfold.bus import export_format
 from sixfold.bus.base import Bus, GroupOffsets, OffsetAndMetadata, RowSink, TopicPartition
 from sixfold.bus.embedded import protocol
 from sixfold.bus.embedded.connection import BrokerConnection
@@ -39,7 +39,7 @@ class EmbeddedStateExporter:
                     log_ids[topic] = f"{await self.bus.read_id(topic)}:{commit.topic_id}"
         return GroupOffsets(offsets, log_ids)
 
-    async def _read_page(self, sink: RowSink) -> changes.Page:
+    async def _read_page(self, sink: RowSink) -> export_format.Page:
         request = protocol.Export(number=self.number, positions={}, without=(), group=self.group)
         page = (await self.connection.call(request, protocol.Exported)).page
         if page.clears_tables:

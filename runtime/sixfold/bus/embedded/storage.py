@@ -15,8 +15,8 @@ import apsw
 import msgspec
 
 from sixfold.bus.base import BusError, DiskFullError, Record, TopicPartition, TopicSpec
-from sixfold.bus.changes import StoredLog
 from sixfold.bus.embedded import Settings, integrity, protocol, record_batch
+from sixfold.bus.export_format import StoredLog
 from sixfold.machine import clock as clocks
 from sixfold.machine import platform
 

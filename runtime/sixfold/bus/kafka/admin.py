@@ -26,11 +26,11 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.kafka import topic_config, topic_requests
-from sixfold.bus.kafka.client import aiokafka_internals, auth, connection, error_codes, pacing, topic_versions
+from sixfold.bus.kafka import topic_config, topic_negotiation
+from sixfold.bus.kafka.client import aiokafka_internals, auth, client_lifecycle, error_codes, pacing, topic_versions
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import CONNECT_ATTEMPT_S, KafkaSettings
-from sixfold.bus.kafka.topic_requests import REPLICAS, Result, TopicRequest
+from sixfold.bus.kafka.topic_negotiation import REPLICAS, Result, TopicRequest
 from sixfold.concurrency.waits import Wait
 from sixfold.machine import clock as clocks
 
@@ -86,7 +86,7 @@ class TopicAdmin:
         BusRejectedError if a broker rejects this client.
         """
         # Resolving the names does not count towards the time limits.
-        servers = await connection.find_reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
+        servers = await client_lifecycle.find_reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
         started_s = self._clock.monotonic()
         deadline = started_s + self._settings.connect_timeout_s
         final_deadline = started_s + self._settings.response_timeout_s
@@ -119,14 +119,16 @@ class TopicAdmin:
                 if self._clock.monotonic() + CONNECT_ATTEMPT_S >= deadline:
                     if rejection is not None:
                         raise BusUnavailableError(rejection.text) from error
-                    raise connection.unavailable_error(self._bootstrap, "connecting") from error
+                    raise client_lifecycle.unavailable_error(self._bootstrap, "connecting") from error
                 await self._clock.sleep(CONNECT_ATTEMPT_S)
-                servers = await connection.find_reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
+                servers = await client_lifecycle.find_reachable_brokers(
+                    self._bootstrap, self._settings.connect_timeout_s
+                )
             else:
                 self._client = client
                 break
         try:
-            await connection.check_advertised(servers, client, self._settings.connect_timeout_s)
+            await client_lifecycle.check_advertised(servers, client, self._settings.connect_timeout_s)
         except BusUnavailableError:
             await self.close()
             raise
@@ -144,7 +146,7 @@ class TopicAdmin:
         await self.connector.close()
 
     async def _stop(self, client: Any) -> None:
-        await connection.stop(client.close(), client, STOP_TIMEOUT_S)
+        await client_lifecycle.stop(client.close(), client, STOP_TIMEOUT_S)
 
     async def call[T](self, operation: str, request: Callable[[Any], Awaitable[T]]) -> T:
         """Sends an idempotent request to Kafka. `operation` is a description of the request for error messages.
@@ -170,7 +172,7 @@ class TopicAdmin:
                     if is_transient and self._client is not None:  # the next call must not choose a broker that is gone
                         aiokafka_internals.get_network_client(self._client).force_metadata_update()
                     rejection = self.connector.find_rejection() if is_transient else None
-                    raise rejection or connection.to_bus_error(self._bootstrap, operation, error) from error
+                    raise rejection or client_lifecycle.to_bus_error(self._bootstrap, operation, error) from error
             await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
             with contextlib.suppress(TimeoutError):  # the next attempt reports it
                 async with asyncio.timeout(self._settings.request_timeout_s):
@@ -193,7 +195,7 @@ class TopicAdmin:
         for entry in entries:
             if entry["error_code"] == kafka.TopicAuthorizationFailedError.errno:
                 error = kafka.TopicAuthorizationFailedError(entry["topic"])
-                raise connection.to_bus_error(self._bootstrap, "describing topics", error)
+                raise client_lifecycle.to_bus_error(self._bootstrap, "describing topics", error)
 
     async def fetch_metadata(self, names: Sequence[str] | None) -> dict[str, Any]:
         """Returns the fields of a Metadata response for the topics `names`, or for all; with topic ids if it has them."""
@@ -255,7 +257,7 @@ class TopicAdmin:
         deadline = self._clock.monotonic() + METADATA_PROPAGATION_S
         while not (entry := (await self.describe([name])).get(name)):
             if self._clock.monotonic() >= deadline:
-                raise connection.unknown_topic_error(name)
+                raise client_lifecycle.unknown_topic_error(name)
             await self._clock.sleep(POLL_INTERVAL_S)
         entries = (await self.describe_configs([name], topic_config.SPEC_SETTINGS)).get(name, {})
         compacted = "compact" in entries.get("cleanup.policy", "")
@@ -345,8 +347,10 @@ class TopicAdmin:
             entries = dict(overrides.get(spec.name, topic_config.to_configs(spec, self._settings)))
             if spec.replication is not None or topic_config.assign_replicas(spec, racks):
                 entries[REPLICAS] = str(spec.replication or 1)
-            requests.append(topic_requests.build_request(spec, entries))
-        await topic_requests.negotiate(requests, functools.partial(self._send_topics, racks=racks, validate_only=True))
+            requests.append(topic_negotiation.build_request(spec, entries))
+        await topic_negotiation.negotiate(
+            requests, functools.partial(self._send_topics, racks=racks, validate_only=True)
+        )
         return requests
 
     def log_rejected_preferences(self, requests: Sequence[TopicRequest]) -> None:
@@ -424,7 +428,7 @@ class TopicAdmin:
                 waiting_min = len(waiting)
                 deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
             if self._clock.monotonic() >= deadline:
-                raise connection.unavailable_error(
+                raise client_lifecycle.unavailable_error(
                     self._bootstrap, f"waiting for leaders of {', '.join(sorted(waiting))}"
                 )
             await self._clock.sleep(POLL_INTERVAL_S)
@@ -461,7 +465,7 @@ class TopicAdmin:
             ):
                 return
             if self._clock.monotonic() >= deadline:
-                raise connection.unavailable_error(self._bootstrap, f"waiting for {count} partitions of {name}")
+                raise client_lifecycle.unavailable_error(self._bootstrap, f"waiting for {count} partitions of {name}")
             await self._clock.sleep(POLL_INTERVAL_S)
 
     async def delete(self, name: str) -> None:
@@ -470,14 +474,14 @@ class TopicAdmin:
         for _, code, *_ in response.topic_error_codes:
             error = error_codes.get_class(code)
             if error is kafka.UnknownTopicOrPartitionError:
-                raise connection.unknown_topic_error(name)
+                raise client_lifecycle.unknown_topic_error(name)
             if error is not kafka.NoError:
-                raise connection.to_bus_error(self._bootstrap, f"deleting topic {name!r}", error())
+                raise client_lifecycle.to_bus_error(self._bootstrap, f"deleting topic {name!r}", error())
         self.forget(name)
         deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
         while any(name in view for view in await self._fetch_broker_views([name])):
             if self._clock.monotonic() >= deadline:
-                raise connection.unavailable_error(self._bootstrap, f"waiting for the deletion of topic {name!r}")
+                raise client_lifecycle.unavailable_error(self._bootstrap, f"waiting for the deletion of topic {name!r}")
             await self._clock.sleep(POLL_INTERVAL_S)
 
     async def delete_records(self, partition: TopicPartition, before: int) -> None:
@@ -565,7 +569,7 @@ async def alter(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings) -> 
     """Changes a topic's settings to those of `spec`, and adds partitions. Other Kafka settings keep their values."""
     description = (await admin.describe([spec.name])).get(spec.name)
     if description is None:
-        raise connection.unknown_topic_error(spec.name)
+        raise client_lifecycle.unknown_topic_error(spec.name)
     count = len(description["partitions"])
     validation.check_keeps_partitions(spec, count)
     change = await _negotiate_change(admin, spec, settings)
@@ -623,9 +627,9 @@ async def _negotiate_change(admin: TopicAdmin, spec: TopicSpec, settings: KafkaS
         [probe] = requests
         return {spec.name: await _send_settings(admin, spec.name, retained | probe.settings, validate_only=True)}
 
-    request = topic_requests.build_request(spec, changes, entries)
+    request = topic_negotiation.build_request(spec, changes, entries)
     if changes:
-        await topic_requests.negotiate([request], validate_change)
+        await topic_negotiation.negotiate([request], validate_change)
     allowed = topic_config.to_spec(spec.name, spec.partitions, 1, entries | request.settings)
     return _Change(request, retained | request.settings, allowed)
 

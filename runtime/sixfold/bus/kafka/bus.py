@@ -43,7 +43,7 @@ from sixfold.bus.kafka import (
     rebalance,
     transactions,
 )
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.queries import deletion_check, readers
@@ -84,7 +84,7 @@ class KafkaBus:
             self._publisher,
             self._reader,
             data_dir,
-            connection.FetchTuner(self._settings),
+            client_lifecycle.FetchTuner(self._settings),
             rebalance.TopicWatcher(self._lister, clock),
             long_polling.SharedFetcher(self._admin, self._settings),
             session_timeouts_s={},
@@ -107,7 +107,7 @@ class KafkaBus:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await connection.run_shielded(self._close())
+        await client_lifecycle.run_shielded(self._close())
 
     async def _close(self) -> None:
         self._replicas.close()

@@ -14,7 +14,7 @@ from aiokafka import errors as kafka
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
 from sixfold.bus.kafka import admin, leader_epochs, positions, producer
-from sixfold.bus.kafka.client import aiokafka_internals, api_versions, batch_reader, connection, error_codes
+from sixfold.bus.kafka.client import aiokafka_internals, api_versions, batch_reader, client_lifecycle, error_codes
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection
 from sixfold.bus.kafka.client.connector import CONNECTION_ERRORS
 from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, ProduceRequest
@@ -185,7 +185,7 @@ class Outbox:
             problem = await self._brokers.open(remaining)
             if self._context.clock.monotonic() >= deadline_s:
                 reason = problem or "the broker did not store them"
-                raise connection.unavailable_error(self._context.bootstrap, f"storing records in {topic}", reason)
+                raise client_lifecycle.unavailable_error(self._context.bootstrap, f"storing records in {topic}", reason)
             if problem or leaderless != remaining:
                 failures += 1
                 await self._context.clock.sleep(aiokafka_internals.BROKER_BACKOFF.compute_delay_s(failures))
@@ -223,7 +223,9 @@ class Outbox:
         elif code in _TOO_LARGE:
             raise RecordTooLargeError(f"the broker rejected a record for {partition.topic!r} as too large")
         elif not error.retriable:
-            raise connection.to_bus_error(self._context.bootstrap, f"storing a record in {partition.topic}", error())
+            raise client_lifecycle.to_bus_error(
+                self._context.bootstrap, f"storing a record in {partition.topic}", error()
+            )
 
     # Implementation of `send`.
 
@@ -381,7 +383,7 @@ class KafkaChannel:
             self._brokers.forget(self._partition)
         else:
             operation = f"reading {self._partition.topic}:{self._partition.partition}"
-            raise connection.to_bus_error(self._context.bootstrap, operation, error())
+            raise client_lifecycle.to_bus_error(self._context.bootstrap, operation, error())
 
     async def _follow_change(self) -> bool:
         """Continues in the partition's current log, where it diverges. Returns whether the log has changed."""

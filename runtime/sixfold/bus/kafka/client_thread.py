@@ -19,7 +19,7 @@ import uvloop
 from sixfold import errors
 from sixfold.bus.base import EARLIEST, Listener, Record, Start, SyncRowReader, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.bus.kafka.client.record_buffer import RecordBuffer
 from sixfold.bus.kafka.consumer import KafkaConsumer
 from sixfold.machine import clock as clocks
@@ -296,7 +296,7 @@ class ThreadedConsumer(_ThreadProxy):
     ) -> None:
         partitions = {*offsets, *commit_args.get("sources", ())}
         if partitions and self._listener is not None and self._target.owned is not assignment:
-            raise connection.fenced_error(
+            raise client_lifecycle.fenced_error(
                 ", ".join(map(str, sorted(partitions))), "reassigned since the records were handled"
             )
         await self._target.commit(offsets=offsets, **commit_args)

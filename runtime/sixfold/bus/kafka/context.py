@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sixfold.bus.base import Bus
 from sixfold.bus.kafka import offsets, producer, rebalance
 from sixfold.bus.kafka.admin import TopicAdmin
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.long_polling import SharedFetcher
 from sixfold.machine import clock as clocks
@@ -25,7 +25,7 @@ class ClientContext(NamedTuple):
     publisher: producer.KafkaProducer
     reader: offsets.OffsetReader
     data_dir: Path
-    fetch_tuner: connection.FetchTuner
+    fetch_tuner: client_lifecycle.FetchTuner
     watcher: rebalance.TopicWatcher
     shared_fetcher: SharedFetcher
     session_timeouts_s: dict[str, float]

@@ -16,7 +16,7 @@ from typing import Any
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import TopicPartition, compute_fetch_share_bytes
-from sixfold.bus.kafka.client import connection, error_codes
+from sixfold.bus.kafka.client import client_lifecycle, error_codes
 from sixfold.bus.kafka.client.batch_reader import FetchedRecords
 from sixfold.bus.kafka.client.broker_tasks import BrokerTasks
 from sixfold.bus.kafka.client.fetch_scheduler import FetchScheduler
@@ -47,7 +47,7 @@ class Fetcher:
     """Other threads may call `get_position` and `count_blocked`."""
 
     def __init__(
-        self, settings: KafkaSettings, tuner: connection.FetchTuner, shared: SharedFetcher, epochs: EpochTracker
+        self, settings: KafkaSettings, tuner: client_lifecycle.FetchTuner, shared: SharedFetcher, epochs: EpochTracker
     ) -> None:
         self.scheduler = FetchScheduler()
         self._settings = settings
@@ -197,7 +197,7 @@ class Fetcher:
         request = FetchRequest(
             positions,
             self._tuner.wait_ms,
-            bytes_max=connection.FULL_PARTITIONS_PER_FETCH * partition_bytes,
+            bytes_max=client_lifecycle.FULL_PARTITIONS_PER_FETCH * partition_bytes,
             partition_bytes_max=min(partition_bytes, compute_fetch_share_bytes(len(states))),
             rack=self._settings.rack or "",
         )
@@ -208,7 +208,7 @@ class Fetcher:
         except kafka.KafkaError as error:
             if not error_codes.is_retriable(error):
                 raise
-            connection.RETRY_LOG.error("cannot fetch from broker %s: %r", broker, error)
+            client_lifecycle.RETRY_LOG.error("cannot fetch from broker %s: %r", broker, error)
             for partition in positions:
                 states[partition].replica = NO_BROKER
         else:
@@ -255,5 +255,5 @@ class Fetcher:
             self._unread[partition] = kafka.OffsetOutOfRangeError({partition: offset}) if is_out_of_range else error
             return True
         if not isinstance(error, _MOVED_ERRORS):
-            connection.RETRY_LOG.warning("cannot fetch %s:%s: %r", *partition, error)
+            client_lifecycle.RETRY_LOG.warning("cannot fetch %s:%s: %r", *partition, error)
         return False

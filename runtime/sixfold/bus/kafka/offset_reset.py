@@ -14,7 +14,7 @@ from sixfold.bus import validation
 from sixfold.bus.base import FencedError, State, TopicPartition
 from sixfold.bus.kafka import changelog, positions, transactions
 from sixfold.bus.kafka.admin import CommittedOffset
-from sixfold.bus.kafka.client import aiokafka_internals, connection, error_codes
+from sixfold.bus.kafka.client import aiokafka_internals, client_lifecycle, error_codes
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.machine import clock as clocks
 
@@ -49,7 +49,7 @@ async def reset_offsets(
     for partition, offset in offsets.items():
         log = positions.get_log_version(versions, partition)
         if log is None:
-            raise connection.unknown_topic_error(partition.topic)
+            raise client_lifecycle.unknown_topic_error(partition.topic)
         tables = tables_by_number.get(partition.partition, [])
         progress = changelog.Progress(sequence if tables else 0, dict.fromkeys(tables, sequence), {})
         targets[partition] = progress.to_position(log, offset, metadata.get(partition, ""))
@@ -104,7 +104,7 @@ async def _read_inputs(context: ClientContext, group: str, tables: list[str], nu
 
 async def _wait_until_readable(context: ClientContext, last_offsets: Mapping[TopicPartition, int]) -> None:
     """Kafka acknowledges a transaction before it writes the markers that make its rows readable."""
-    with connection.translate_errors(context.bootstrap, "waiting for the end of a transaction"):
+    with client_lifecycle.translate_errors(context.bootstrap, "waiting for the end of a transaction"):
         async with asyncio.timeout(context.settings.leader_timeout_s):
             while True:
                 ranges = await context.reader.fetch_ranges(last_offsets)

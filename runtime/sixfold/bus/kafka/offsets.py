@@ -14,7 +14,7 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin
-from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing
+from sixfold.bus.kafka.client import aiokafka_internals, client_lifecycle, pacing
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency.single_flight import SingleFlightLock
@@ -159,7 +159,7 @@ class OffsetReader:
         self._closed = True
         client, self._client = self._client, None
         if client is not None:
-            await connection.stop(client.stop(), client, STOP_TIMEOUT_S)
+            await client_lifecycle.stop(client.stop(), client, STOP_TIMEOUT_S)
 
     async def fetch_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
         """Returns the range of readable offsets of each partition. Sends two requests to each broker."""
@@ -181,7 +181,7 @@ class OffsetReader:
     async def use_client(self, operation: str) -> AsyncIterator[Any]:
         """Yields the client for requests with the usual time limit. Raises their errors as BusError about `operation`."""
         client = await self.get_client()
-        with connection.translate_errors(self._bootstrap, operation):
+        with client_lifecycle.translate_errors(self._bootstrap, operation):
             async with pacing.timeout(client, self._settings.request_timeout_s):
                 yield client
 
@@ -189,7 +189,7 @@ class OffsetReader:
     async def use_client_for_leaders(self) -> AsyncIterator[Any]:
         """As `use_client`, but the time limit allows for the election of a leader."""
         client = await self.get_client()
-        with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
+        with client_lifecycle.translate_errors(self._bootstrap, "reading the offsets of partitions"):
             async with asyncio.timeout(self._settings.leader_timeout_s):
                 yield client
 
@@ -207,10 +207,10 @@ class OffsetReader:
                     retry_backoff_ms=self._settings.retry_backoff_ms,
                 )
                 try:
-                    with connection.translate_errors(self._bootstrap, "reading offsets"):
+                    with client_lifecycle.translate_errors(self._bootstrap, "reading offsets"):
                         await self._connector.start(client, self._settings.request_timeout_s)
                 except BaseException:
-                    await connection.stop(client.stop(), client, STOP_TIMEOUT_S)
+                    await client_lifecycle.stop(client.stop(), client, STOP_TIMEOUT_S)
                     raise
                 self._client = client
             return self._client

@@ -18,7 +18,7 @@ from aiokafka import ConsumerRebalanceListener
 
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Listener, TopicPartition
-from sixfold.bus.kafka.client import aiokafka_internals, connection, topic_versions
+from sixfold.bus.kafka.client import aiokafka_internals, client_lifecycle, topic_versions
 from sixfold.bus.kafka.fetcher import Fetcher
 from sixfold.bus.kafka.topic_listing import TopicLister
 from sixfold.machine import clock as clocks
@@ -252,7 +252,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         if self._listener_task is not None:
             self._listener_task.cancel()
         if self._takeover_task is not None:
-            await connection.cancel_and_wait(self._takeover_task, LEAVE_TIMEOUT_S)
+            await client_lifecycle.cancel_and_wait(self._takeover_task, LEAVE_TIMEOUT_S)
             self._takeover_task = None
         self.ready.clear()
 

@@ -36,13 +36,13 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.kafka import changelog, leader_epochs, positions, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partition
-from sixfold.bus.kafka.client import aiokafka_internals, connection, pacing, topic_versions
+from sixfold.bus.kafka.client import aiokafka_internals, client_lifecycle, pacing, topic_versions
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client.transaction_timeout import TransactionTimeout
+from sixfold.bus.kafka.commit_outputs import Outbox
 from sixfold.bus.kafka.context import ClientContext
-from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.state import tables
 from sixfold.machine import clock as clocks
 
@@ -122,7 +122,7 @@ class Transactions:
             settings = dataclasses.replace(self._settings, transaction_timeout_s=timeout_s)
             sender = Sender(settings, format_transactional_id(self._group, partition))
             try:
-                with connection.translate_errors(self._bootstrap, f"opening the transactions of {partition}"):
+                with client_lifecycle.translate_errors(self._bootstrap, f"opening the transactions of {partition}"):
                     await sender.start(self._connector, self._settings.request_timeout_s)
             except BusError as error:
                 is_too_long = isinstance(error.__cause__, kafka.InvalidTransactionTimeout)
@@ -236,7 +236,7 @@ class Transactions:
                 if not isinstance(error, kafka.KafkaError | OSError):
                     raise
                 if was_released:
-                    raise connection.fenced_error(first, "released during its transaction") from error
+                    raise client_lifecycle.fenced_error(first, "released during its transaction") from error
                 self._timeout.observe(0, elapsed_s, _now_s())
                 raise self._transaction_error(first, producer, error, elapsed_s) from error
             delay_s = pacing.compute_delay_s(producer.sender.network)
@@ -248,7 +248,7 @@ class Transactions:
             if not (delay_s := pacing.compute_delay_s(producer.sender.network)):
                 return producer
             await asyncio.sleep(min(delay_s, pacing.CHECK_INTERVAL_S))
-        raise connection.fenced_error(partition, "released while it waited")
+        raise client_lifecycle.fenced_error(partition, "released while it waited")
 
     def _transaction_error(
         self, partition: TopicPartition, producer: _Producer, cause: BaseException, elapsed_s: float
@@ -259,7 +259,7 @@ class Transactions:
                 "(INVALID_PRODUCER_ID_MAPPING), because it was unused for `transactional.id.expiration.ms`; the next "
                 "attempt registers it again"
             )
-        error = connection.to_bus_error(self._bootstrap, f"committing {partition} in a transaction", cause)
+        error = client_lifecycle.to_bus_error(self._bootstrap, f"committing {partition} in a transaction", cause)
         if elapsed_s >= producer.timeout_s and isinstance(error, FencedError):
             return self._timeout.extend(partition, producer.requested_s, producer.timeout_s)
         return error
@@ -693,12 +693,14 @@ class CommitCoordinator:
         """
         self._check_owned(partitions)
         if partitions and generation not in (None, self._generation):
-            raise connection.fenced_error(
+            raise client_lifecycle.fenced_error(
                 ", ".join(map(str, sorted(partitions))), "reassigned since the records were handled"
             )
         outdated = self._outdated.intersection(partitions)
         if outdated:
-            raise connection.fenced_error(", ".join(map(str, sorted(outdated))), "another member changed its state")
+            raise client_lifecycle.fenced_error(
+                ", ".join(map(str, sorted(outdated))), "another member changed its state"
+            )
 
     async def _fence(
         self, client: Any, partitions: Collection[TopicPartition], writes: Sequence[changelog.ChangelogWrite]
@@ -717,7 +719,7 @@ class CommitCoordinator:
             return
         self._unchecked.update(unfenced)
         await self._transactions.open(unfenced)
-        with connection.translate_errors(
+        with client_lifecycle.translate_errors(
             self._context.bootstrap, f"checking for state of another member of {self._group!r}"
         ):
             committed, _ = await self._read_committed(client, unfenced) if unfenced else ({}, [])
@@ -839,7 +841,7 @@ class CommitCoordinator:
         if not offsets:
             return
         committing = {to_kafka_partition(p): OffsetAndMetadata(offset, metadata[p]) for p, offset in offsets.items()}
-        with connection.translate_errors(self._context.bootstrap, f"committing ({self._group})"):
+        with client_lifecycle.translate_errors(self._context.bootstrap, f"committing ({self._group})"):
             async with pacing.timeout(client, self._context.settings.publish_timeout_s):
                 while committing:
                     committing = await self._commit_or_drop_deleted(client, committing)

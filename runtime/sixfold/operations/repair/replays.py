@@ -36,8 +36,8 @@ from sixfold.worker.control import settings
 from sixfold.worker.failures import retry
 from sixfold.worker.ordering.queues import QueuedRecord, QueueSet, RecordQueue, Run
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
+from sixfold.worker.processing.handled_run import Attempt
 from sixfold.worker.processing.record_processor import Call, RecordProcessor
-from sixfold.worker.processing.run import Attempt
 
 _SETTINGS = dataclasses.replace(settings.DEFAULT, time_slice_s=math.inf, time_slice_records=settings.LONG_SLICE_RECORDS)
 

@@ -49,7 +49,7 @@ from sixfold.operations.tables.imported_keys import ImportedKeys
 from sixfold.operations.tables.snapshot import Handled, Revision, Snapshot, read_checkpoint, unfinished_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold.state import declarations, rows, timers
+from sixfold.state import rows, stored_declarations, timers
 from sixfold.state.partitioners import Partitioners
 from sixfold.worker.control import pause, settings
 from sixfold.worker.event_time import arrivals
@@ -331,7 +331,7 @@ class _Session:
         )
 
     def _list_unstable_reads(self, report: Report) -> Iterator[str]:
-        own_zone = declarations.describe_time_zone()
+        own_zone = stored_declarations.describe_time_zone()
         for zone in sorted({stored.time_zone for stored in self._live.list_selections()} - {"", own_zone}):
             yield f"runs in this shell's time zone {own_zone}, not in the workers' {zone} (set TZ as they have it)"
         for place, variable in sorted(self._progress.environment_reads.items()):
@@ -539,7 +539,7 @@ def _has_other_filter(metadata: str, function: AnyFunction, exported_ms: int) ->
     """Whether `NAME.key-by`, which has committed `metadata`, may have copied other records than `function` selects."""
     since_us = offset_metadata.decode_time(offset_metadata.FILTER_TIME_PREFIX, metadata)
     stored_hash = offset_metadata.get_part(offset_metadata.FILTER_PREFIX, metadata)
-    return since_us > 1000 * exported_ms or stored_hash not in ("", declarations.hash_filter(function))
+    return since_us > 1000 * exported_ms or stored_hash not in ("", stored_declarations.hash_filter(function))
 
 
 def _has_other_code(live: Snapshot, function: AnyFunction) -> bool:

@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterable, Iterator
 from sixfold import app_imports, tracebacks
 from sixfold.declaration.functions import AnyFunction
 from sixfold.operations.repair.outside_reads import IS_IN_HANDLER, OBSERVER, OutsideReads
-from sixfold.state import declarations
+from sixfold.state import stored_declarations
 from sixfold.worker.calls import handler_call
 from sixfold.workflows import determinism
 from sixfold_events.classes import models
@@ -67,7 +67,7 @@ class UnstableCalls:
         self._call_count = 0
         self._watched_calls: collections.Counter[int] = collections.Counter()
         """By thread: the calls that run."""
-        row_types = [declarations.get_row_type(function, table) for table in function.tables]
+        row_types = [stored_declarations.get_row_type(function, table) for table in function.tables]
         plain_types = [hint for cls in function.plain_inputs for hint in cls.hints]
         input_types = (*function.on, *plain_types, *row_types)
         self.outside_reads = OutsideReads(function.module, _list_set_fields(input_types))

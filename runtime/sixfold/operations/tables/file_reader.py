@@ -19,7 +19,7 @@ from sixfold.files import text_files
 from sixfold.operations.tables import json_values, lines, timer_data
 from sixfold.operations.tables.row_store import RowStore
 from sixfold.operations.tables.snapshot import Snapshot
-from sixfold.state import declarations, ownership, rows, timers, windows
+from sixfold.state import ownership, rows, stored_declarations, timers, windows
 from sixfold.topics import TICKS
 from sixfold_events.classes.event import NULL_KEY_NAME
 
@@ -71,10 +71,10 @@ class FileReader:
         self._live = live
         self._partitions = partitions
         self._select = PARTITIONERS[partitioner]
-        self._declarations = declarations.describe(function)
+        self._declarations = stored_declarations.describe(function)
         self._windows = {spec.name: spec for spec in function.windows}
         self._codecs = {
-            table: row_codec.get_codec(declarations.get_row_type(function, table)) for table in function.tables
+            table: row_codec.get_codec(stored_declarations.get_row_type(function, table)) for table in function.tables
         }
         self._offset_lines: dict[TopicPartition, int] = {}
         self._line_number = 0
@@ -219,7 +219,7 @@ class FileReader:
 
     def _update_declaration(self, table: str, row: bytes) -> bytes:
         """All rows are checked with the declared type, so they have it from now on."""
-        stored = declarations.decode(self._function.name, table, row)
+        stored = stored_declarations.decode(self._function.name, table, row)
         declared = self._declarations[table]
         if stored.kind != declared.kind:
             raise ValueError(f"{table!r} is now {declared.kind}, but the export has {stored.kind}; undo that change")

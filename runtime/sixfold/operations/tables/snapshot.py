@@ -18,13 +18,13 @@ from sixfold.bus.base import Bus, OffsetAndMetadata, Record, TopicPartition
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
 from sixfold.operations.tables.row_store import RowStore
-from sixfold.state import declarations, ownership, rows, timers, windows
+from sixfold.state import ownership, rows, stored_declarations, timers, windows
 from sixfold.topics import list_uses
 from sixfold.worker.control import pause
 from sixfold.worker.event_time.partition import NO_CHECKPOINT
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.ordering import origins
-from sixfold.worker.takeover import progress
+from sixfold.worker.takeover import progress_conversion
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -92,11 +92,11 @@ class Snapshot:
         revisions = [msgspec.json.decode(copy, type=Revision) for copy in copies if copy]
         return max(revisions, key=lambda revision: revision.time_ms, default=Revision())
 
-    def list_selections(self) -> list[declarations.Selection]:
+    def list_selections(self) -> list[stored_declarations.Selection]:
         """Returns what the code that has last run in each partition has stored about itself."""
         tables = [table for table in self._tables if table not in INTERNAL_TABLES]
         copies = (self.rows.get_row_nowait(table, n, rows.SELECTION_KEY) for table in tables for n in self.numbers)
-        return [msgspec.json.decode(copy, type=declarations.Selection) for copy in copies if copy]
+        return [msgspec.json.decode(copy, type=stored_declarations.Selection) for copy in copies if copy]
 
     def check_has_all_tables(self) -> None:
         """Raises UsageError if the code that has last run declares a table that this snapshot lacks."""
@@ -108,10 +108,13 @@ class Snapshot:
 
     def check_row_types(self, function: AnyFunction, tables: Iterable[str]) -> None:
         """Raises UsageError if the code that has last run gives one of `tables` another type than `function`."""
-        declared = declarations.describe(function)
+        declared = stored_declarations.describe(function)
         for table, number in itertools.product(tables, self.numbers):
             row = self.rows.get_row_nowait(table, number, rows.DECLARATION_KEY)
-            if row and declarations.decode(self.name, table, row).row_type.digest != declared[table].row_type.digest:
+            if (
+                row
+                and stored_declarations.decode(self.name, table, row).row_type.digest != declared[table].row_type.digest
+            ):
                 raise errors.UsageError(
                     f"this code gives {table!r} another type than its rows have. Start this code first, or pass the running "
                     "code with --app. To convert the rows, import a whole export"
@@ -167,7 +170,9 @@ class Handled:
         if self._finished.has(record):
             return True
         writers = self.stored.writers or origins.Writers((), None)
-        return record.offset < self._read and progress.is_handled(record, self.stored, writers, self._frontier)
+        return record.offset < self._read and progress_conversion.is_handled(
+            record, self.stored, writers, self._frontier
+        )
 
 
 async def _check_finished(bus: Bus, name: str) -> None:

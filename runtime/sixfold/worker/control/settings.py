@@ -117,7 +117,7 @@ class WorkerSettings:
     """Handlers wait if this many results are uncommitted. Bounds the memory while the bus is unavailable."""
     uncommitted_bytes_max: int = 64 * 1024 * 1024
     """As `uncommitted_records_max`, in bytes of outputs and rows. Each running handler may exceed it by one record's
-    results and `run.RUN_BYTES_MAX`."""
+    results and `handled_run.RUN_BYTES_MAX`."""
     uncommitted_bytes_min: int = 128 * 1024
     """The limit starts here, and follows the measured rate of commits up to `uncommitted_bytes_max`."""
     uncommitted_s: float = 4.0

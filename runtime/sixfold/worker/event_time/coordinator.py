@@ -27,7 +27,7 @@ from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.ordering.origins import OriginReader
 from sixfold.worker.ordering.queues import Run, Submit
 from sixfold.worker.partition import Partition, PartitionState
-from sixfold.worker.timers import rounds
+from sixfold.worker.timers import upstream_monitor
 
 IDLE_AFTER_S = 5.0
 """A function that has handled nothing for this long makes its rounds `IDLE_ROUND_FACTOR` times less often."""
@@ -71,10 +71,10 @@ class TimeCoordinator:
         self._submit = submit
         self._on_change = on_change
         self._on_advanced = on_advanced
-        self.delay_ms = math.ceil(rounds.compute_delay_s(function, process.topology) * 1000)
+        self.delay_ms = math.ceil(upstream_monitor.compute_delay_s(function, process.topology) * 1000)
         self._is_awaited = process.topology.forwards_origin(function.name)
         self._has_feedback = bool(function.feedback_topics)
-        self._upstream = rounds.UpstreamMonitor(
+        self._upstream = upstream_monitor.UpstreamMonitor(
             process.topology.get_upstream(function.name), self._bus, bus_clock, settings.round_s, self._report_waiting
         )
         self._sequencers: dict[int, Sequencer] = {}
@@ -284,7 +284,7 @@ class TimeCoordinator:
         if not self._has_durations:
             return
         partitions = [partition.tp for other in self._sequencers.values() for partition in other.partitions.values()]
-        ends = await rounds.fetch_ends(self._bus, partitions)
+        ends = await upstream_monitor.fetch_ends(self._bus, partitions)
         for sequencer in self._sequencers.values():
             if sequencer.is_accepting and all(partition.tp in ends for partition in sequencer.partitions.values()):
                 sequencer.note_idle(mark_ms, ends)
@@ -294,7 +294,7 @@ class TimeCoordinator:
         await self._wait_for_upstream(mark_ms)
         sequencers = [sequencer for sequencer in self._sequencers.values() if sequencer.round is None]
         partitions = [partition.tp for sequencer in sequencers for partition in sequencer.partitions.values()]
-        ends = await rounds.fetch_ends(self._bus, partitions)
+        ends = await upstream_monitor.fetch_ends(self._bus, partitions)
         for sequencer in sequencers:
             if sequencer.round is None and all(partition.tp in ends for partition in sequencer.partitions.values()):
                 sequencer.round = Round(mark_ms, ends)
@@ -375,7 +375,9 @@ class TimeCoordinator:
             if not await self._committer.flush(sequencer.state.partitions):
                 await asyncio.Future()  # until the committer's error has ended the worker
             sequencer.restart_round(
-                await rounds.fetch_ends(self._bus, [partition.tp for partition in sequencer.partitions.values()])
+                await upstream_monitor.fetch_ends(
+                    self._bus, [partition.tp for partition in sequencer.partitions.values()]
+                )
             )
         due_ms = await self._triggers.find_next_due_ms(sequencer)
         if not sequencer.is_accepting:

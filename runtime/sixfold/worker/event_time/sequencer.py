@@ -1,6 +1,6 @@
 """Sorts the records of one partition number by origin, and decides when each may be handled.
 
-A round (`rounds.py`) gives a mark and end offsets: every record with an origin before the mark is below these offsets.
+A round (`upstream_monitor.py`) gives a mark and end offsets: every record with an origin before the mark is below these offsets.
 Once they are read, the records before the mark are released in order. Windows close and timers fire between them, at
 their due times. A record that arrives after later ones were released is a straggler, and is released next.
 """

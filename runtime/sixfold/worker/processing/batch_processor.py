@@ -31,8 +31,8 @@ from sixfold.worker.failures import retry
 from sixfold.worker.ordering import queues
 from sixfold.worker.partition import Partition
 from sixfold.worker.processing import deletions
+from sixfold.worker.processing.handled_run import NO_RESULTS, Results
 from sixfold.worker.processing.processor import Processor, to_attempt_error
-from sixfold.worker.processing.run import NO_RESULTS, Results
 from sixfold_events import DecodeError, Event
 from sixfold_events.records.type_registry import UnknownSchemaError
 

@@ -14,8 +14,8 @@ from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.ordering.queues import QueuedRecord
 from sixfold.worker.partition import Partition
+from sixfold.worker.processing.handled_run import Attempt
 from sixfold.worker.processing.record_processor import Call, RecordProcessor
-from sixfold.worker.processing.run import Attempt
 from sixfold.worker.processing.thread_processor import ThreadProcessor
 
 

@@ -21,8 +21,8 @@ from sixfold.worker.committer import Committer
 from sixfold.worker.control.settings import WorkerSettings
 from sixfold.worker.ordering.queues import QueuedRecord
 from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.processing.handled_run import Attempt, Results
 from sixfold.worker.processing.record_processor import Preparation, RecordProcessor
-from sixfold.worker.processing.run import Attempt, Results
 
 
 class WorkerParts(NamedTuple):

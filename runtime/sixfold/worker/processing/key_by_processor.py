@@ -19,8 +19,8 @@ from sixfold.state.queries import CommittedRows
 from sixfold.state.table import Table
 from sixfold.worker.calls.executor import WorkerSlot
 from sixfold.worker.control.topic_monitor import fetch_used_topics
+from sixfold.worker.processing.handled_run import Attempt, Results
 from sixfold.worker.processing.record_processor import Preparation, RecordProcessor
-from sixfold.worker.processing.run import Attempt, Results
 from sixfold_events import Event, Tombstone
 from sixfold_events.classes.event import get_key
 from sixfold_events.formats import avro

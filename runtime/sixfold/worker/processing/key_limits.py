@@ -33,8 +33,8 @@ from sixfold.worker.ordering.queues import (
     WaitingKey,
 )
 from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.processing.handled_run import Attempt
 from sixfold.worker.processing.record_processor import Preparation, RecordProcessor
-from sixfold.worker.processing.run import Attempt
 
 LATENESS_MAX_S = 0.1
 """A call that starts at most this late does not delay the next. Otherwise a busy worker would stay below the rate."""

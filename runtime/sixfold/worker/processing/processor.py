@@ -1,7 +1,7 @@
 """What all processors do around a handler call: store its results, or retry the record, or store a dead letter.
 
 `record_processor.py` and `batch_processor.py` have the loops that call the handler.
-`run.py` marks records as finished. `retry.py` decides what happens after each attempt. `dispatcher.py` keeps records
+`handled_run.py` marks records as finished. `retry.py` decides what happens after each attempt. `dispatcher.py` keeps records
 that wait for a retry.
 """
 
@@ -45,8 +45,8 @@ from sixfold.worker.ordering import queues
 from sixfold.worker.partition import OutputValidator, Partition, compute_record_bytes
 from sixfold.worker.processing import decoder, output_topics
 from sixfold.worker.processing.deletions import DeletionForwarder
+from sixfold.worker.processing.handled_run import HandledRun, Results
 from sixfold.worker.processing.redrive_order import OutOfOrderError, RedriveOrder
-from sixfold.worker.processing.run import HandledRun, Results
 from sixfold_events import DecodeError
 from sixfold_events.classes import models, round_trip
 
@@ -169,7 +169,7 @@ class Processor(abc.ABC):
 
     @property
     def _makes_drafts(self) -> bool:
-        """Whether small effects are certain to be valid (`run.py`)."""
+        """Whether small effects are certain to be valid (`handled_run.py`)."""
         has_checks = self._waits_for_services or has_rules(self._function, self._process.topology)
         return not has_checks and self._process.tracing is None
 

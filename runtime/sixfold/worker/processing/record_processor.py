@@ -6,7 +6,7 @@ up to twice as fast as the same code in one long loop. `_process_queue` has the 
 1. `ReadAhead` decodes the records, checks their partition, and reads their headers.
 2. `_count_ordinary` ends the run before a duplicate, a retry, or a record that needs a preparation.
 3. `_attempt_each` calls the handler, and checks its effects. So a record fails before the next one starts. Of a call,
-   only its rows and its encoded outputs stay (`run.py`).
+   only its rows and its encoded outputs stay (`handled_run.py`).
 4. `HandledRun.complete` builds the outputs, and marks the records as finished.
 
 A record that is not ordinary is a run of one, and its attempt begins with the preparations. A run also ends when its
@@ -36,10 +36,10 @@ from sixfold.worker.calls.executor import WorkerSlot, suspend_time_limit
 from sixfold.worker.calls.rate_limiter import PermitCancelledError
 from sixfold.worker.failures import retry
 from sixfold.worker.ordering.queues import UNDECODED, QueuedRecord, RecordQueue, Run
+from sixfold.worker.processing.handled_run import NO_RESULTS, Attempt, Results
 from sixfold.worker.processing.processor import Processor, to_attempt_error
 from sixfold.worker.processing.read_ahead import ReadAhead
 from sixfold.worker.processing.redrive_order import OutOfOrderError
-from sixfold.worker.processing.run import NO_RESULTS, Attempt, Results
 from sixfold_events import Event
 from sixfold_events.records.originals import Originals
 

@@ -32,8 +32,8 @@ from sixfold.worker.failures import dead_letters, retry
 from sixfold.worker.ordering.queues import QueuedRecord, RecordQueue
 from sixfold.worker.partition import OutputTooLargeError, Partition
 from sixfold.worker.processing.batch_processor import NO_EVENTS, BatchProcessor, Decoded
+from sixfold.worker.processing.handled_run import NO_RESULTS, Results
 from sixfold.worker.processing.redrive_order import OutOfOrderError
-from sixfold.worker.processing.run import NO_RESULTS, Results
 from sixfold_events import Event
 
 POLL_S = 0.02

@@ -30,8 +30,8 @@ from sixfold.worker.calls.executor import WorkerSlot
 from sixfold.worker.failures import retry
 from sixfold.worker.ordering.queues import RecordQueue
 from sixfold.worker.partition import Partition
+from sixfold.worker.processing.handled_run import RUN_BYTES_MAX, Attempt, Results
 from sixfold.worker.processing.record_processor import RecordProcessor, TimeSlice
-from sixfold.worker.processing.run import RUN_BYTES_MAX, Attempt, Results
 
 
 def takes_runs(function: AnyFunction, process: Process) -> bool:

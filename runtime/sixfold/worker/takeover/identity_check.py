@@ -20,9 +20,9 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.identity import Identity
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.state import declarations
+from sixfold.state import stored_declarations
 from sixfold.topics import TICKS
-from sixfold.worker.takeover import changes
+from sixfold.worker.takeover import declaration_check
 
 GROUPS_AT_ONCE = 16
 _ROUTER_SUFFIX = ".route"
@@ -48,7 +48,7 @@ class IdentityCheck:
         if self._is_exempt or function.name not in self._process.topology.functions:
             return
         if problem := await find_rename(self._process, function):
-            raise changes.IncompatibleChangeError(f"{_get_declared_name(function)}: {problem}")
+            raise declaration_check.IncompatibleChangeError(f"{_get_declared_name(function)}: {problem}")
 
     async def check_name(self, *, is_member: bool = True) -> None:
         """Checks that no other application has committed offsets under the function's name."""
@@ -68,12 +68,14 @@ class IdentityCheck:
         identities = sorted(set(filter(None, map(identity.decode, texts.values()))))
         others = [stored for stored in identities if not identity.is_same_function(function, self._identity, stored)]
         self.is_settled = bool(identities) and not others
-        if others and (await changes.read_progress(bus, name) or len(await bus.list_members(name)) > is_member):
-            raise changes.IncompatibleChangeError(
+        if others and (
+            await declaration_check.read_progress(bus, name) or len(await bus.list_members(name)) > is_member
+        ):
+            raise declaration_check.IncompatibleChangeError(
                 f"{name}: expected the offsets of {self._identity.format_application()} under this name, found those of "
                 f"{others[0].format_application()}. Two functions with one name would each get only some of the events, "
                 "so give this one another name=. If it is the same function, stop it everywhere, and run "
-                f"{changes.format_rewind(self._process, self._process.topology.functions.get(name, function))}"
+                f"{declaration_check.format_rewind(self._process, self._process.topology.functions.get(name, function))}"
             )
 
     async def watch(self, clock: clocks.Clock, interval_s: float, has_all_partitions: Callable[[], bool]) -> None:
@@ -122,7 +124,7 @@ class _Readers:
 async def _read_group(bus: Bus, group: str) -> _Reader:
     try:
         texts = await bus.committed_metadata(group)
-        progress = await changes.read_progress(bus, group)
+        progress = await declaration_check.read_progress(bus, group)
     except BusRejectedError:  # Kafka also lists groups whose offsets this user may not read
         return _Reader({}, None)
     passed = {tp: offset_metadata.find_end(offset, texts.get(tp, "")) for tp, offset in progress.items()}
@@ -141,10 +143,15 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
         for part in key_by.expand([function]):
             if await bus.committed(part.name):
                 return ""
-    sources = {(changes.get_group(function.name, item), item.topic) for item in declarations.list_inputs(function)}
-    partitions = {partition for _, topic in sources for partition in await changes.list_partitions(bus, topic)}
+    sources = {
+        (declaration_check.get_group(function.name, item), item.topic)
+        for item in stored_declarations.list_inputs(function)
+    }
+    partitions = {
+        partition for _, topic in sources for partition in await declaration_check.list_partitions(bus, topic)
+    }
     if function.tables and not sources:  # its state comes from its schedule
-        partitions.update(await changes.list_partitions(bus, TICKS.name))
+        partitions.update(await declaration_check.list_partitions(bus, TICKS.name))
     ranges = await bus.written_offsets(sorted(partitions)) if partitions else {}
     if not any(offsets.end for offsets in ranges.values()):
         return ""
@@ -163,19 +170,23 @@ async def find_rename(process: Process, function: AnyFunction, removed: Collecti
             continue
         count = 0
         for own_group, topic in sources:
-            starts = await changes.find_starts(bus, own_group, topic, function.start)
+            starts = await declaration_check.find_starts(bus, own_group, topic, function.start)
             count += sum(max(0, passed.get(partition, 0) - start) for partition, start in starts.items())
         # A `start=` that the old function had too says nothing about this change.
         had_start = bool(stored and stored.start)
         has_new_start = own.start not in ("", stored and stored.start)
         if has_new_start and not (count and removed is not None):
             continue
-        effect = f"repeat {changes.format_count(count)}" if count else "lack the offsets and any state from the events"
+        effect = (
+            f"repeat {declaration_check.format_count(count)}"
+            if count
+            else "lack the offsets and any state from the events"
+        )
         if removed is not None:
             cure = f"keep {old_name} in this release, and remove it in the next"
             cure += "" if had_start else '; or set start="latest" to skip existing events'
         elif had_start:
-            cure = f"let it begin as its start= says: {changes.format_rewind(process, function)}"
+            cure = f"let it begin as its start= says: {declaration_check.format_rewind(process, function)}"
         else:
             cure = (
                 'set start="earliest" to handle all existing events, or start="latest" to skip all, also unhandled ones'

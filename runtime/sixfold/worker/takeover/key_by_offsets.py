@@ -11,9 +11,9 @@ from sixfold.bus.base import BusUnavailableError, TopicPartition
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.state import declarations
+from sixfold.state import stored_declarations
 from sixfold.worker.ordering.origins import find_writers
-from sixfold.worker.takeover import changes, progress, takeover
+from sixfold.worker.takeover import declaration_check, progress_conversion, takeover
 
 
 class _MoveLock:
@@ -24,17 +24,21 @@ class _MoveLock:
 
 
 async def check_and_move(process: Process, function: AnyFunction) -> None:
-    """Calls `changes.check_key_by`, and moves the offsets of the topics that it returns. Raises its errors and BusError."""
-    if not await changes.check_key_by(process, function):
+    """Calls `declaration_check.check_key_by`, and moves the offsets of the topics that it returns. Raises its errors and BusError."""
+    if not await declaration_check.check_key_by(process, function):
         return
     bus = process.require_bus()
     target = function.target if isinstance(function, key_by.KeyByFunction) else function
     async with (await process.resources.get(_MoveLock)).lock:
-        if topics := await changes.check_key_by(process, function):
+        if topics := await declaration_check.check_key_by(process, function):
             if members := await bus.list_members(target.name):
                 raise _running_error(target, members)
-            partitions = [partition for topic in topics for partition in await changes.list_partitions(bus, topic)]
-            await move(process, target, partitions, len(await changes.list_partitions(bus, target.by_key_topic)))
+            partitions = [
+                partition for topic in topics for partition in await declaration_check.list_partitions(bus, topic)
+            ]
+            await move(
+                process, target, partitions, len(await declaration_check.list_partitions(bus, target.by_key_topic))
+            )
 
 
 async def move(process: Process, target: AnyFunction, partitions: Sequence[TopicPartition], count: int) -> None:
@@ -52,8 +56,8 @@ async def move(process: Process, target: AnyFunction, partitions: Sequence[Topic
             is_new = partition.partition >= count and partition not in committed
             offset = (await bus.offsets(partition)).start if is_new else consumer.position(partition)
             metadata = await consumer.metadata(partition)
-            progress.check_parts(target, partition, metadata)
-            metadata = await progress.convert(
+            progress_conversion.check_parts(target, partition, metadata)
+            metadata = await progress_conversion.convert(
                 bus,
                 unordered,
                 partition,
@@ -65,7 +69,7 @@ async def move(process: Process, target: AnyFunction, partitions: Sequence[Topic
             finished = offset_metadata.encode(*offset_metadata.decode(offset, metadata))
             offsets[partition] = offset
             first_count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, count)
-            keys = declarations.encode_keys(target, partition.topic)
+            keys = stored_declarations.encode_keys(target, partition.topic)
             texts[partition] = ";".join(filter(None, (finished, first_count, keys)))
     if members := await bus.list_members(target.name + key_by.SUFFIX):  # another process has moved them meanwhile
         raise _running_error(target, members)

@@ -17,12 +17,12 @@ from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.invocation import event_ids
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.state import declarations
+from sixfold.state import stored_declarations
 from sixfold.worker.control.start_offsets import StartOffsets
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.ordering.origins import FLOOR_ROW, find_writers
-from sixfold.worker.takeover import changes, progress, truncated_inputs
-from sixfold.worker.takeover.changes import TableCheck
+from sixfold.worker.takeover import declaration_check, progress_conversion, truncated_inputs
+from sixfold.worker.takeover.declaration_check import TableCheck
 
 
 class StoredState(NamedTuple):
@@ -56,10 +56,10 @@ class Takeover:
         self._late_topics: set[str] = set()
         """The topics that it began to read while it had rows from other inputs. They are new, or were created again."""
         self._by_key_id = ""
-        """For a `NAME.key-by`: the result of `changes.hash_by_key_id` at its first takeover."""
+        """For a `NAME.key-by`: the result of `declaration_check.hash_by_key_id` at its first takeover."""
         self._filter_hash = ""
         if isinstance(function, key_by.KeyByFunction):
-            self._filter_hash = declarations.hash_filter(function.target)
+            self._filter_hash = stored_declarations.hash_filter(function.target)
         self._filter_since_us = 0
         """For a `NAME.key-by`: when that hash has last changed; 0 if it never has."""
         self._checked_topics: set[str] = set()
@@ -80,7 +80,7 @@ class Takeover:
         await self._check_truncation(bases)
         await self._check_recreation(bases)
         if isinstance(self._function, key_by.KeyByFunction) and not self._by_key_id:
-            self._by_key_id = await changes.hash_by_key_id(self._process.require_bus(), self._function.target)
+            self._by_key_id = await declaration_check.hash_by_key_id(self._process.require_bus(), self._function.target)
         if self._function.start.at != "latest" or not partitions:
             return bases
         bus = self._process.require_bus()
@@ -154,8 +154,8 @@ class Takeover:
         window_names = {spec.name for spec in self._function.windows}
         with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
             for table in self._function.tables:
-                kind = "windows" if table in window_names else declarations.PLAIN_TABLE
-                if await changes.has_rows(self._consumer, table, number, kind):
+                kind = "windows" if table in window_names else stored_declarations.PLAIN_TABLE
+                if await declaration_check.has_rows(self._consumer, table, number, kind):
                     return True
         return False
 
@@ -231,10 +231,10 @@ class Takeover:
         texts = {}
         for partition, base in bases.items():
             metadata = await self._consumer.metadata(partition)
-            progress.check_parts(function, partition, metadata)
+            progress_conversion.check_parts(function, partition, metadata)
             self._note_filter(metadata)
             state = states.get(partition.partition)
-            texts[partition] = await progress.convert(
+            texts[partition] = await progress_conversion.convert(
                 self._process.require_bus(),
                 function,
                 partition,
@@ -282,7 +282,7 @@ class Takeover:
         return offset_metadata.get_part(offset_metadata.FILTER_PREFIX, metadata) not in ("", self._filter_hash)
 
     async def _commit_first_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
-        """Shows `changes.check_start` that the function has read these topics while they were empty."""
+        """Shows `declaration_check.check_start` that the function has read these topics while they were empty."""
         patterns = self._function.guarded_topics
         guarded = {tp: base for tp, base in bases.items() if topic_patterns.is_match(tp.topic, *patterns)}
         if not guarded:
@@ -295,7 +295,11 @@ class Takeover:
     def _encode_keys(self, topic: str) -> str:
         """Returns the parts about keys for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""
         function = self._function
-        return declarations.encode_keys(function.target, topic) if isinstance(function, key_by.KeyByFunction) else ""
+        return (
+            stored_declarations.encode_keys(function.target, topic)
+            if isinstance(function, key_by.KeyByFunction)
+            else ""
+        )
 
     def _has_other_keys(self, topic: str, metadata: str) -> bool:
         keys = self._encode_keys(topic)

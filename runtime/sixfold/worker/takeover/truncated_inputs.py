@@ -11,8 +11,8 @@ from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, Cleanup, TopicPartition
 from sixfold.declaration import key_by, topic_patterns
 from sixfold.declaration.functions import AnyFunction
-from sixfold.state import declarations
-from sixfold.worker.takeover import changes
+from sixfold.state import stored_declarations
+from sixfold.worker.takeover import declaration_check
 
 ADVICE = (
     "if another function has the state, copy it with `sixfold tables export` and `sixfold tables import`; "
@@ -32,8 +32,8 @@ def list_patterns(function: AnyFunction) -> list[str]:
     target = function.target if isinstance(function, key_by.KeyByFunction) else function
     if not target.tables or target.extension is not None or target.start.at != "earliest":
         return []
-    inputs = declarations.list_inputs(target)
-    return sorted({item.topic for item in inputs if changes.get_group(target.name, item) == function.name})
+    inputs = stored_declarations.list_inputs(target)
+    return sorted({item.topic for item in inputs if declaration_check.get_group(target.name, item) == function.name})
 
 
 def decode(function: AnyFunction, texts: Mapping[TopicPartition, str]) -> dict[str, int]:
@@ -91,7 +91,7 @@ async def list_warnings(bus: Bus, function: AnyFunction) -> list[str]:
     warnings = []
     for part in key_by.expand([function]):
         for pattern in list_patterns(part):
-            starts = await changes.find_starts(bus, part.name, pattern, function.start)
+            starts = await declaration_check.find_starts(bus, part.name, pattern, function.start)
             first_offsets |= await select_new(bus, part, starts)
             first_offsets |= decode(part, await bus.committed_metadata(part.name))
             warnings += await list_compaction_warnings(bus, part, {partition.topic for partition in starts})

@@ -7,7 +7,7 @@ import structlog
 from sixfold.declaration.functions import AnyFunction
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
-from sixfold.worker.timers.rounds import UpstreamMonitor
+from sixfold.worker.timers.upstream_monitor import UpstreamMonitor
 
 POLL_S_MAX = 0.1
 """Longest wait between two checks of the awaited functions."""

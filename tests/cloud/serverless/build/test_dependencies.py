@@ -23,8 +23,8 @@ from sixfold.process import Process
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import installation, package_index, requirements
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.serverless.build.installer import Lock
 from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.build.uv_commands import Lock
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.launch import open_launch
 from sixfold_functions.serverless.model import Version

@@ -23,7 +23,7 @@ from sixfold_functions.serverless.build import images
 from sixfold_functions.serverless.canary import watch
 from sixfold_functions.serverless.canary.reports import Reports
 from sixfold_functions.serverless.desired import WorkerSpec, Workload
-from sixfold_functions.serverless.kubernetes import assignments, objects, pods
+from sixfold_functions.serverless.kubernetes import assignments, objects, pod_status
 from sixfold_functions.serverless.model import Configuration, Declaration, FunctionStatus, Version, WorkerStatus
 
 DIGEST = "0a" * 32
@@ -142,7 +142,10 @@ def test_the_revisions_of_a_version_share_its_pods() -> None:
 def test_an_unschedulable_pod_is_a_problem_unless_a_node_is_being_added(event: str, is_problem: bool) -> None:
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "Insufficient cpu"}
     pod = build_deployment(LIVE)["spec"]["template"] | {"status": {"phase": "Pending", "conditions": [condition]}}
-    assert pods.describe(pod, [pods.Event(event, "")]).problem == "Unschedulable: Insufficient cpu" * is_problem
+    assert (
+        pod_status.describe(pod, [pod_status.Event(event, "")]).problem
+        == "Unschedulable: Insufficient cpu" * is_problem
+    )
 
 
 @pytest.mark.parametrize(
@@ -159,7 +162,7 @@ def test_the_end_of_a_container_has_only_a_line_that_explains_it(code: int, last
     termination = {"reason": "Error", "exitCode": code, "message": f"earlier\n{last_line}\n"}
     status = {"containerStatuses": [{"name": objects.CONTAINER, "lastState": {"terminated": termination}}]}
     pod = build_deployment(LIVE)["spec"]["template"] | {"status": status}
-    assert pods.describe(pod).ending == f"Error, exit code {code}{suffix}"
+    assert pod_status.describe(pod).ending == f"Error, exit code {code}{suffix}"
 
 
 def test_the_wait_for_another_pod_is_not_a_stall_of_the_canary() -> None:

@@ -25,8 +25,8 @@ from sixfold.bus import embedded, reader
 from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, TopicPartition
 from sixfold.bus.embedded import connection, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
-from sixfold.bus.embedded.client import TopicCache
 from sixfold.bus.embedded.group_consumer import GroupConsumer
+from sixfold.bus.embedded.topic_cache import TopicCache
 from sixfold.machine import clock as clocks
 
 CLOCK = clocks.SystemClock()

@@ -6,14 +6,14 @@ import pytest
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, FencedError, GroupConflictError
-from sixfold.bus.kafka.client import connection, error_codes
+from sixfold.bus.kafka.client import client_lifecycle, error_codes
 
 RENAMED = {-1, 6, 10, 13, 17, 39}
 """Codes for which aiokafka has a former name."""
 
 
 def convert(error: BaseException) -> BusError:
-    return connection.to_bus_error("broker:9092", "testing", error)
+    return client_lifecycle.to_bus_error("broker:9092", "testing", error)
 
 
 def hide(error: BaseException) -> list[BaseException]:

@@ -10,7 +10,7 @@ import pytest
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import NewRecord, TopicPartition
-from sixfold.bus.kafka.client.connection import FetchTuner
+from sixfold.bus.kafka.client.client_lifecycle import FetchTuner
 from sixfold.bus.kafka.client.raw_protocol import FetchRequest, FetchResponse, FetchResult
 from sixfold.bus.kafka.client.record_batch import RecordBatch
 from sixfold.bus.kafka.client.settings import KafkaSettings

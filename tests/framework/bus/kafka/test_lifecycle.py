@@ -17,7 +17,7 @@ from sixfold.bus.base import FencedError, Record, TopicPartition
 from sixfold.bus.kafka import admin, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection, sender
+from sixfold.bus.kafka.client import client_lifecycle, sender
 from sixfold.bus.kafka.client.record_buffer import FetchedBatches
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener, _ThreadProxy
@@ -55,7 +55,7 @@ async def test_a_client_that_does_not_close_is_abandoned(
 ) -> None:
     for module in (admin, offsets, consumer, sender, producers):
         monkeypatch.setattr(module, "STOP_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
+    monkeypatch.setattr(client_lifecycle, "CANCEL_WAIT_S", 0.01)
     bus = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock())
     stuck = Stuck()
     user: Any = bus.assign([ORDERS]) if part == "consumer" else getattr(bus, part)
@@ -66,14 +66,14 @@ async def test_a_client_that_does_not_close_is_abandoned(
         await (user.__aexit__(None, None, None) if part == "consumer" else user.close())
     finally:
         stuck.over.set()
-    assert stuck.cancelled >= connection.CANCEL_ATTEMPTS_MAX
+    assert stuck.cancelled >= client_lifecycle.CANCEL_ATTEMPTS_MAX
     stuck.connection.close.assert_called()
     assert "abandoned" in caplog.text
 
 
 async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rebalance, "LEAVE_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
+    monkeypatch.setattr(client_lifecycle, "CANCEL_WAIT_S", 0.01)
     member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).assign([ORDERS])
     stuck = Stuck()
     member._membership._takeover_task = asyncio.create_task(stuck.stop())
@@ -93,7 +93,7 @@ async def test_a_takeover_that_is_fenced_requests_a_rebalance(tmp_path: Path) ->
 
 async def test_a_cancelled_close_completes() -> None:
     client = Stuck()
-    closing = asyncio.create_task(connection.stop(client.stop(), client, NEVER_S))
+    closing = asyncio.create_task(client_lifecycle.stop(client.stop(), client, NEVER_S))
     await asyncio.sleep(0)
     closing.cancel()
     assert not (await asyncio.wait({closing}, timeout=0.05))[0]
@@ -106,7 +106,7 @@ async def test_a_cancelled_close_completes() -> None:
 async def test_a_failed_close_still_closes_connections() -> None:
     client = Stuck()
     with pytest.raises(ValueError, match="unforeseen"):
-        await connection.stop(mock.AsyncMock(side_effect=ValueError("unforeseen"))(), client, NEVER_S)
+        await client_lifecycle.stop(mock.AsyncMock(side_effect=ValueError("unforeseen"))(), client, NEVER_S)
     client.connection.close.assert_called()
 
 
@@ -136,7 +136,7 @@ async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
         both = [f"127.0.0.1:{server.getsockname()[1]}" for server in (one, two)]
         try:
-            reachable = await connection.find_reachable_brokers(
+            reachable = await client_lifecycle.find_reachable_brokers(
                 servers.format(*both), timeout_s=timeout_s, dns_timeout_s=timeout_s
             )
         finally:

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.bus.kafka.client.silent_brokers import SilentBrokerDetector
 from sixfold.testing import simulation
 
@@ -23,7 +23,7 @@ def round_trips_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
     async def probe(address: str, timeout_s: float, dns_timeout_s: float) -> None:
         await asyncio.wait_for(asyncio.sleep(by_address[address]), timeout_s)
 
-    monkeypatch.setattr(connection, "probe_broker", probe)
+    monkeypatch.setattr(client_lifecycle, "probe_broker", probe)
     return by_address
 
 

@@ -19,7 +19,7 @@ from sixfold_functions.deploy.balancers import haproxy
 from sixfold_functions.deploy.balancers.settings import Balancer
 from sixfold_functions.deploy.instances.fleet import follow_copy
 from sixfold_functions.deploy.traffic import service
-from sixfold_functions.deploy.traffic.balancer import publish
+from sixfold_functions.deploy.traffic.change_requests import publish
 from sixfold_functions.shared.aws.operation import Access, local_operation
 
 _POLL_S = 0.05

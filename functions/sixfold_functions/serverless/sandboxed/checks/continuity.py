@@ -12,11 +12,11 @@ from sixfold.bus.base import EARLIEST, Start
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
-from sixfold.state import declarations
-from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
+from sixfold.state import stored_declarations
 from sixfold.state.queries import CommittedRows
-from sixfold.worker.takeover import changes, identity_check, truncated_inputs
-from sixfold.worker.takeover.changes import format_count
+from sixfold.state.stored_declarations import NAMED_TIMERS, PLAIN_TABLE, Input
+from sixfold.worker.takeover import declaration_check, identity_check, truncated_inputs
+from sixfold.worker.takeover.declaration_check import format_count
 from sixfold_functions.serverless.sandboxed.checks.positions import add_position, locate_function
 from sixfold_functions.serverless.sandboxed.checks.protocol import Layout, Manifest, Report
 
@@ -24,7 +24,9 @@ from sixfold_functions.serverless.sandboxed.checks.protocol import Layout, Manif
 def describe(functions: Sequence[AnyFunction]) -> dict[str, Layout]:
     """Returns `Manifest.functions`."""
     return {
-        function.name: Layout(inputs=declarations.list_inputs(function), tables=declarations.describe_kinds(function))
+        function.name: Layout(
+            inputs=stored_declarations.list_inputs(function), tables=stored_declarations.describe_kinds(function)
+        )
         for function in functions
         if not isinstance(function, key_by.KeyByFunction)
     }
@@ -55,9 +57,9 @@ class _Comparison:
     async def find_problems(self, function: AnyFunction) -> AsyncIterator[str]:
         """Yields what would stop the function at its start, and what only the live version shows."""
         try:
-            await changes.check_key_by(self._process, function)
-            warnings = await changes.check_tables(self._process, function)
-        except changes.IncompatibleChangeError as error:
+            await declaration_check.check_key_by(self._process, function)
+            warnings = await declaration_check.check_tables(self._process, function)
+        except declaration_check.IncompatibleChangeError as error:
             yield str(error).removeprefix(f"{function.name}: ")
             return
         for warning in await truncated_inputs.list_warnings(self._bus, function):
@@ -67,13 +69,15 @@ class _Comparison:
         if live is None:
             problems = [await identity_check.find_rename(self._process, function, self._removed)]
         else:
-            problems = [await changes.find_skipped_events(self._bus, function, live.inputs)]
+            problems = [await declaration_check.find_skipped_events(self._bus, function, live.inputs)]
         if not any(problems):
             try:
                 for part in key_by.expand([function]):
-                    await changes.check_start(self._bus, part)
-                    changes.check_parked_keys(self._process, part, await self._bus.committed_metadata(part.name))
-            except changes.IncompatibleChangeError as error:
+                    await declaration_check.check_start(self._bus, part)
+                    declaration_check.check_parked_keys(
+                        self._process, part, await self._bus.committed_metadata(part.name)
+                    )
+            except declaration_check.IncompatibleChangeError as error:
                 problems.append(str(error).removeprefix(f"{function.name}: "))
         for problem in filter(None, problems):
             yield problem
@@ -112,15 +116,17 @@ class _Comparison:
 
     async def _count_unread(self, name: str, inputs: Sequence[Input], start: Start = EARLIEST) -> int:
         """Counts offsets, so other types in the same topics and the markers of transactions count too."""
-        sources = {(changes.get_group(name, item), item.topic): start for item in inputs}
+        sources = {(declaration_check.get_group(name, item), item.topic): start for item in inputs}
         if any(item.is_copied for item in inputs):
             sources[name, name + BY_KEY_SUFFIX] = EARLIEST
-        return sum([await changes.count_unread(self._bus, *source, first) for source, first in sources.items()])
+        return sum(
+            [await declaration_check.count_unread(self._bus, *source, first) for source, first in sources.items()]
+        )
 
     async def _has_rows(self, name: str, table: str, kind: str) -> bool:
         table_reader = CommittedRows(self._bus, name)
         for number in sorted({partition.partition for partition in await self._bus.committed(name)}):
-            if await changes.has_rows(table_reader, table, number, kind):
+            if await declaration_check.has_rows(table_reader, table, number, kind):
                 return True
         return False
 

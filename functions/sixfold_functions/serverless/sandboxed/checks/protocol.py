@@ -8,7 +8,7 @@ import msgspec
 
 from sixfold.bus.acls import Acl
 from sixfold.released import StoredType
-from sixfold.state.declarations import Input
+from sixfold.state.stored_declarations import Input
 from sixfold_events.formats.field_rules import Rules
 from sixfold_functions.serverless.model import Declaration
 from sixfold_functions.serverless.sandboxed.stored_functions import StoredFunction

@@ -17,7 +17,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import errors
 from sixfold.bus.kafka.client import aiokafka_internals, settings
-from sixfold.bus.kafka.client.connection import format_address, probe_broker
+from sixfold.bus.kafka.client.client_lifecycle import format_address, probe_broker
 from sixfold.bus.kafka.client.settings import KafkaSettings
 from sixfold.concurrency import commands
 from sixfold.files import text_files

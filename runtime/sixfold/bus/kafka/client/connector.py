@@ -19,7 +19,7 @@ from aiokafka import errors as kafka
 from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
-from sixfold.bus.kafka.client import aiokafka_internals, api_versions, auth, connection
+from sixfold.bus.kafka.client import aiokafka_internals, api_versions, auth, client_lifecycle
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection, OnClose
 from sixfold.bus.kafka.client.pool import ConnectionPool, VirtualConnection
 from sixfold.bus.kafka.client.settings import KafkaSettings
@@ -99,7 +99,7 @@ class Connector:
         if not servers and not any(pool.size for pool in self._pools.values()):
             servers = await self._find_servers()
         aiokafka_internals.route_connections(aiokafka_internals.get_network_client(client), self, servers)
-        await connection.start(client, timeout_s)
+        await client_lifecycle.start(client, timeout_s)
 
     def check_apis(self, required: Iterable[api_versions.Api]) -> None:
         """Raises UnsupportedBrokerError if the brokers are known to lack one of these requests."""
@@ -107,13 +107,13 @@ class Connector:
             api_versions.check(self.bootstrap, required, self._api_versions)
 
     async def _find_servers(self) -> str:
-        return await connection.find_reachable_brokers(self.bootstrap, self._settings.connect_timeout_s)
+        return await client_lifecycle.find_reachable_brokers(self.bootstrap, self._settings.connect_timeout_s)
 
     async def close(self) -> None:
         """Stops probing brokers and looking for new addresses. Close the clients first."""
         self._disconnected.clear()
         if self._rebootstrap_task is not None:
-            await connection.cancel_and_wait(self._rebootstrap_task, connection.CANCEL_WAIT_S)
+            await client_lifecycle.cancel_and_wait(self._rebootstrap_task, client_lifecycle.CANCEL_WAIT_S)
         await self._detector.close()
         await asyncio.gather(*(virtual.close() for virtual in self._list_virtual_connections()))
 
@@ -195,7 +195,7 @@ class Connector:
                 kafka_connection = await aiokafka_internals.create_connection(host, port, **options, **auth_options)
                 opened = BrokerConnection(kafka_connection, client_id, timeout_s)
                 on_failure.callback(opened.close)
-                connection.set_tcp_timeouts(opened.transport)
+                client_lifecycle.set_tcp_timeouts(opened.transport)
                 metadata = await opened.send(MetadataRequest([]))
                 self._check_cluster_id(address, metadata.cluster_id)
                 on_failure.pop_all()

@@ -23,7 +23,7 @@ from aiokafka import AIOKafkaClient
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Output, TopicPartition
-from sixfold.bus.kafka.client import api_versions, connection, error_codes, pacing
+from sixfold.bus.kafka.client import api_versions, client_lifecycle, error_codes, pacing
 from sixfold.bus.kafka.client.broker_tasks import BrokerTasks
 from sixfold.bus.kafka.client.connector import Connector
 from sixfold.bus.kafka.client.raw_protocol import NO_BROKER, ProduceRequest, ProduceResult
@@ -179,7 +179,7 @@ class Sender:
     async def close(self) -> None:
         """Fails the records that are not stored, aborts the open transaction, and disconnects."""
         self.fail(kafka.ProducerClosed())
-        await connection.run_shielded(self._close())
+        await client_lifecycle.run_shielded(self._close())
 
     async def _close(self) -> None:
         self.transactions.stop()
@@ -189,7 +189,7 @@ class Sender:
                 await self._abort()
         await self._tasks.close()
         await self.transactions.close()
-        await connection.stop(self.network.close(), self.network, STOP_TIMEOUT_S)
+        await client_lifecycle.stop(self.network.close(), self.network, STOP_TIMEOUT_S)
 
     async def _abort(self) -> None:
         """A batch that arrives after the abort would block the readers of its partition for good (KIP-890)."""
@@ -405,7 +405,7 @@ class Sender:
                 self._withdraw(append, None)
 
     def _on_retry(self, leader: int, error: Exception) -> None:
-        connection.RETRY_LOG.warning("cannot store records at broker %s yet: %r", leader, error)
+        client_lifecycle.RETRY_LOG.warning("cannot store records at broker %s yet: %r", leader, error)
         if getattr(error, "invalid_metadata", False):
             self.network.force_metadata_update()
 

@@ -15,7 +15,7 @@ from sixfold.bus.base import FatalBusError
 from sixfold.machine import clock as clocks
 
 GROWTH_FACTOR = 5
-"""The default session then outlasts the time after which a blocked process is replaced (`worker/runner.py`)."""
+"""The default session then outlasts the time after which a blocked process is replaced (`worker/lifecycle.py`)."""
 EXTENDED_S_MAX = 1800.0
 """The most that brokers allow by default (`group.max.session.timeout.ms`)."""
 BLOCKED_SHARE = 1 / 3

@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 from aiokafka import conn
 
-from sixfold.bus.kafka.client import connection
+from sixfold.bus.kafka.client import client_lifecycle
 from sixfold.concurrency.tasks import cancel_and_wait
 
 SLOW_CONNECT_S = 1.0
@@ -36,7 +36,9 @@ class SilentBrokerDetector:
     """Watches the connections of one bus. It sends nothing until `check` is called, or a connection opens slowly."""
 
     def __init__(self, bootstrap: str) -> None:
-        self._bootstrap = {connection.format_address(host, port) for host, port, _ in conn.collect_hosts(bootstrap)}
+        self._bootstrap = {
+            client_lifecycle.format_address(host, port) for host, port, _ in conn.collect_hosts(bootstrap)
+        }
         self._connections = weakref.WeakSet[Any]()
         self._attempts: dict[asyncio.Timeout, str] = {}
         """The addresses of the connections that are being opened."""
@@ -52,7 +54,7 @@ class SilentBrokerDetector:
     @contextlib.asynccontextmanager
     async def watch_attempt(self, host: str, port: int) -> AsyncIterator[None]:
         """Guards a block that opens a connection. Raises TimeoutError as soon as the broker is known to be silent."""
-        address = connection.format_address(host, port)
+        address = client_lifecycle.format_address(host, port)
         if address in self._silent:
             raise TimeoutError("its machine does not respond")
         async with asyncio.timeout(None) as attempt:
@@ -81,7 +83,7 @@ class SilentBrokerDetector:
         by_address: dict[str, list[Any]] = {}
         for kafka_connection in self._connections:
             if kafka_connection.connected():
-                address = connection.format_address(kafka_connection.host, kafka_connection.port)
+                address = client_lifecycle.format_address(kafka_connection.host, kafka_connection.port)
                 by_address.setdefault(address, []).append(kafka_connection)
         return by_address
 
@@ -129,7 +131,7 @@ async def _wait_for_response(address: str) -> None:
 
 async def _is_probe_lost(address: str, timeout_s: float) -> bool:
     try:
-        await connection.probe_broker(address, timeout_s, connection.DNS_TIMEOUT_S)
+        await client_lifecycle.probe_broker(address, timeout_s, client_lifecycle.DNS_TIMEOUT_S)
     except OSError as error:
-        return connection.is_unreachable(error)
+        return client_lifecycle.is_unreachable(error)
     return False

@@ -1,1 +1,1 @@
-"""Export of a cluster for a backup, and import into another one. `sixfold.bus.changes` has the format."""
+"""Export of a cluster for a backup, and import into another one. `sixfold.bus.export_format` has the format."""

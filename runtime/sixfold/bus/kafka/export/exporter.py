@@ -22,12 +22,12 @@ from typing import Any
 
 from aiokafka import errors as kafka
 
-from sixfold.bus import changelog_topics, changes
+from sixfold.bus import changelog_topics, export_format
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, offsets, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import aiokafka_internals, batch_reader, connection, error_codes, topic_versions
+from sixfold.bus.kafka.client import aiokafka_internals, batch_reader, client_lifecycle, error_codes, topic_versions
 from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, FetchResult
 
 SETTINGS_REFRESH_S = 30.0
@@ -57,10 +57,10 @@ class _ReadRange:
         while self.entries and self.entries[-1][0] >= offset:
             self.entries.pop()
 
-    def to_batch(self, topic_id: str, partition: int) -> changes.Batch:
+    def to_batch(self, topic_id: str, partition: int) -> export_format.Batch:
         distances = [offset - self.first for offset, _ in self.entries]
         payload = record_batch.encode_compacted(distances, [entry for _, entry in self.entries])
-        return changes.Batch(topic_id, partition, self.first, self.next - 1, payload)
+        return export_format.Batch(topic_id, partition, self.first, self.next - 1, payload)
 
 
 class _DivergedError(Exception):
@@ -68,7 +68,7 @@ class _DivergedError(Exception):
 
 
 class KafkaExporter:
-    """Exports a Kafka cluster for a backup. Implements the interface `changes.Exporter`.
+    """Exports a Kafka cluster for a backup. Implements the interface `export_format.Exporter`.
 
     A state table is exported as its changelog topic.
     """
@@ -86,14 +86,14 @@ class KafkaExporter:
         self._coordinators: dict[str, int] = {}
         self._remaining_bytes = 0
 
-    async def read(self, positions: Mapping[str, int]) -> changes.Page:
+    async def read(self, positions: Mapping[str, int]) -> export_format.Page:
         if not self._specs:
             await self._list_topics()
         while True:
             try:
                 page = await self._read_page(positions)
             except _DivergedError:
-                page = changes.Page(diverged=True)
+                page = export_format.Page(diverged=True)
             except BusError:
                 if not await self._list_topics():
                     raise
@@ -118,7 +118,7 @@ class KafkaExporter:
             if names.get(name) is not False:
                 continue
             if code:  # a topic with an error must not count as deleted
-                raise connection.to_bus_error(
+                raise client_lifecycle.to_bus_error(
                     self._context.bootstrap, f"describing {name}", error_codes.get_class(code)()
                 )
             if topic_id == topic_versions.NO_ID:
@@ -146,7 +146,7 @@ class KafkaExporter:
         self._starts = await self._lookup_offsets(offsets.fetch_start_offsets, partitions)
         self._settings_s = now_s
 
-    async def _read_page(self, positions: Mapping[str, int]) -> changes.Page:
+    async def _read_page(self, positions: Mapping[str, int]) -> export_format.Page:
         ids = {name: version.topic_id.hex() for name, version in self._versions.items()}
         partitions = [TopicPartition(name, index) for name in ids for index in range(self._versions[name].partitions)]
         await self._read_settings(partitions)
@@ -154,15 +154,15 @@ class KafkaExporter:
         for partition in partitions:
             first = max(
                 self._starts[partition],
-                positions.get(changes.format_position_key(ids[partition.topic], partition.partition), 0),
+                positions.get(export_format.format_position_key(ids[partition.topic], partition.partition), 0),
             )
             reads[partition] = _ReadRange(first, first)
-        self._remaining_bytes = changes.PAGE_BYTES
+        self._remaining_bytes = export_format.PAGE_BYTES
         commits = await self._read_commits(ids)
         complete = await self._read_in_order(reads)
-        return changes.Page(
+        return export_format.Page(
             topic_ids=sorted(ids.values()),
-            topics=[changes.Topic(ids[name], spec, self._get_starts(spec)) for name, spec in self._specs.items()],
+            topics=[export_format.Topic(ids[name], spec, self._get_starts(spec)) for name, spec in self._specs.items()],
             batches=[
                 read.to_batch(ids[topic], index) for (topic, index), read in reads.items() if read.next > read.first
             ],
@@ -210,23 +210,23 @@ class KafkaExporter:
         async with self._context.reader.use_client("reading the offsets of partitions") as client:
             return await lookup(client, partitions)
 
-    async def _read_commits(self, ids: Mapping[str, str]) -> list[changes.Commit]:
+    async def _read_commits(self, ids: Mapping[str, str]) -> list[export_format.Commit]:
         """Each group has its own time limit, because a cluster can have thousands."""
 
-        async def read_group(client: Any, group: str) -> list[changes.Commit]:
+        async def read_group(client: Any, group: str) -> list[export_format.Commit]:
             node = self._coordinators.pop(group, None)  # after an error it is looked up again
             node = await client.find_coordinator(group) if node is None else node
             committed = await admin.fetch_committed_offsets(client, group, node)
             self._coordinators[group] = node
             return [
-                changes.Commit(group, ids[topic], index, offset, metadata)
+                export_format.Commit(group, ids[topic], index, offset, metadata)
                 for (topic, index), (offset, metadata) in committed.items()
                 if topic in ids
             ]
 
         call = self._context.admin.call
         listed = await call("listing consumer groups", lambda client: client.list_consumer_groups())
-        commits: list[changes.Commit] = []
+        commits: list[export_format.Commit] = []
         for group in sorted({group for group, *_ in listed}):
             if not self._without.fullmatch(group):
                 commits += await call("reading committed offsets", functools.partial(read_group, group=group))
@@ -290,7 +290,7 @@ class KafkaExporter:
                 has_moved = True
             else:
                 operation = f"reading {partition.topic}:{partition.partition}"
-                raise connection.to_bus_error(self._context.bootstrap, operation, error())
+                raise client_lifecycle.to_bus_error(self._context.bootstrap, operation, error())
         if has_moved:
             await self._find_leaders(reads)
 
@@ -298,7 +298,7 @@ class KafkaExporter:
         names = {partition.topic for partition in partitions}
         descriptions = await self._context.admin.describe(sorted(names))
         for name in names - descriptions.keys():
-            raise connection.unknown_topic_error(name)
+            raise client_lifecycle.unknown_topic_error(name)
         for name, topic in descriptions.items():
             self._leaders.update(
                 {TopicPartition(name, entry["partition"]): entry["leader"] for entry in topic["partitions"]}

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold.bus import changelog_topics, changes, record_format
+from sixfold.bus import changelog_topics, export_format, record_format
 from sixfold.bus.base import (
     BusError,
     Cleanup,
@@ -36,7 +36,7 @@ from sixfold.bus.base import (
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, changelog, offset_reset, offsets, positions
 from sixfold.bus.kafka.bus import KafkaBus
-from sixfold.bus.kafka.client import connection, pacing
+from sixfold.bus.kafka.client import client_lifecycle, pacing
 from sixfold.bus.kafka.client.sender import Append, Sender
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.concurrency.tasks import cancel_and_wait
@@ -80,7 +80,7 @@ class _Journal(msgspec.Struct):
 
 
 class KafkaImporter:
-    """Restores an exported bus into a Kafka cluster (implements `changes.Importer`).
+    """Restores an exported bus into a Kafka cluster (implements `export_format.Importer`).
 
     It first collects all parts of the export in a file, because a later part may delete topics and records.
     """
@@ -93,15 +93,15 @@ class KafkaImporter:
         self._open_bus = open_bus
         self._journal = journal
         self._file = tempfile.TemporaryFile(dir=journal.parent)  # noqa: SIM115 - `close` closes it
-        self._topics: dict[str, changes.Topic] = {}
+        self._topics: dict[str, export_format.Topic] = {}
         self._partitions: dict[tuple[str, int], _Partition] = {}
-        self._commits: dict[tuple[str, str, int], changes.Commit] = {}
+        self._commits: dict[tuple[str, str, int], export_format.Commit] = {}
         self._emptied_changelogs: set[str] = set()
         self._payload_bytes_max = 0
         self._newest_ms: dict[str, int] = {}
         """The highest timestamp of each topic, by its id."""
 
-    def apply(self, page: changes.Page) -> None:
+    def apply(self, page: export_format.Page) -> None:
         if page.topic_ids is not None:
             self._topics = {topic_id: self._topics[topic_id] for topic_id in page.topic_ids if topic_id in self._topics}
         self._topics.update({topic.id: topic for topic in page.topics})
@@ -181,7 +181,7 @@ class KafkaImporter:
         partitions = [TopicPartition(name, index) for name in prepared for index in range(versions[name].partitions)]
         for partition, end in (await _fetch_ends(context, partitions)).items():
             if end or partition.partition >= specs[partition.topic].partitions:
-                raise changes.NotEmptyError(
+                raise export_format.NotEmptyError(
                     f"expected a cluster without the topics of the backup, found {partition.topic!r} at {context.bootstrap} "
                     f"with {'records' if end else 'more partitions'}; nothing was changed there"
                 )
@@ -240,7 +240,7 @@ class KafkaImporter:
                             start = 0
                             end = 0
                     writer = _PartitionWriter(context, producers, TopicPartition(name, index), progress)
-                    with connection.translate_errors(context.bootstrap, f"restoring {name}:{index}"):
+                    with client_lifecycle.translate_errors(context.bootstrap, f"restoring {name}:{index}"):
                         await writer.write(records, start, end)
 
         tasks = [asyncio.create_task(work(slot)) for slot in range(WRITERS)]

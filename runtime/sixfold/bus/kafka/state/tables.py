@@ -17,7 +17,7 @@ from sixfold.bus.base import (
     TopicPartition,
 )
 from sixfold.bus.kafka import admin, changelog
-from sixfold.bus.kafka.client import connection, topic_versions
+from sixfold.bus.kafka.client import client_lifecycle, topic_versions
 from sixfold.bus.kafka.context import ClientContext
 from sixfold.bus.kafka.state import store
 from sixfold.bus.kafka.state.restore import Logs, ReplicaCleaner, RestoreProgress, Restorer
@@ -181,7 +181,7 @@ class Tables:
         inputs = {partition.topic for partition in offsets}
         descriptions = await self._context.admin.describe([*undersized, *inputs])
         for name in inputs - descriptions.keys():
-            raise connection.unknown_topic_error(name)
+            raise client_lifecycle.unknown_topic_error(name)
         count = max(len(descriptions[name]["partitions"]) for name in inputs)
         for name in undersized:
             spec = changelog_topics.build_topic_spec(name, count)

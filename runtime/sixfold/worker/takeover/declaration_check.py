@@ -2,7 +2,7 @@
 
 A worker calls `check_start` and `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
 `sixfold release` calls all for the new code. They change nothing, so the previous version can still continue. Progress
-beyond an offset needs no check except for parked keys, because `worker/takeover/progress.py` converts it for each ordering.
+beyond an offset needs no check except for parked keys, because `worker/takeover/progress_conversion.py` converts it for each ordering.
 `identity_check.py` checks the function's name.
 """
 
@@ -26,12 +26,12 @@ from sixfold.declaration.functions import INTERNAL_TABLES, TIMERS_TABLE, AnyFunc
 from sixfold.machine import clock as clocks
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold.state import declarations, row_types, rows, timers, windows
+from sixfold.state import row_types, rows, stored_declarations, timers, windows
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
-from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input, Selection
 from sixfold.state.overlay import TableReader
 from sixfold.state.partitioners import Partitioners
 from sixfold.state.queries import CommittedRows
+from sixfold.state.stored_declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input, Selection
 from sixfold.worker.control import foreign_topics
 from sixfold.worker.processing.decoder import create_decoder
 from sixfold_events import DecodeError, Event
@@ -113,7 +113,7 @@ async def count_unread(bus: Bus, group: str, pattern: str, start: Start = EARLIE
 
 async def find_skipped_events(bus: Bus, function: AnyFunction, previous: Sequence[Input]) -> str:
     """Describes the events that `function` would skip because their type has moved to another topic; else empty."""
-    inputs = declarations.list_inputs(function)
+    inputs = stored_declarations.list_inputs(function)
     for old in () if function.topic_patterns else previous:
         moved = next((item for item in inputs if item.type and item.type == old.type and item.topic != old.topic), None)
         if moved is None or any((item.type, item.topic) == (old.type, old.topic) for item in inputs):
@@ -201,7 +201,7 @@ async def check_backlog(process: Process, function: AnyFunction, copartitioning:
     bus = process.require_bus()
     read_topics = {partition.topic for partition, offset in (await bus.committed(function.name)).items() if offset}
     decode = copartitioning.wrap_decoder(create_decoder(function, process.registry).decode)
-    for item in declarations.list_inputs(function):
+    for item in stored_declarations.list_inputs(function):
         if item.is_copied or any(topic_patterns.is_match(topic, item.topic) for topic in read_topics):
             continue
         read_topics.add(item.topic)
@@ -242,7 +242,7 @@ async def check_key_by(process: Process, function: AnyFunction) -> set[str]:
             f"To continue without that state: `sixfold rewind {target.name} --to "
             "earliest --tables keep`"
         )
-    for item in declarations.list_inputs(target):
+    for item in stored_declarations.list_inputs(target):
         if problem := await (check.find_copied_problem(item) if item.is_copied else check.find_direct_problem(item)):
             raise IncompatibleChangeError(f"{target.name}: {problem}")
     if problem := await check.find_unhandled_copies():
@@ -256,7 +256,7 @@ async def hash_by_key_id(bus: Bus, target: AnyFunction) -> str:
     """Returns the value for `offset_metadata.COPIED_TO_PREFIX`; empty if `target` has no changelogs to lose."""
     if not target.tables or not has_changelogs(bus.url):
         return ""
-    return declarations.hash_text(await bus.read_id(target.by_key_topic))
+    return stored_declarations.hash_text(await bus.read_id(target.by_key_topic))
 
 
 async def check_tables(process: Process, function: AnyFunction) -> list[str]:
@@ -282,7 +282,7 @@ class _KeyByCheck:
         self._bus = process.require_bus()
         self._function = function
         self._by_key_partitions = by_key_partitions
-        self._direct_topics = {item.topic for item in declarations.list_inputs(function) if not item.is_copied}
+        self._direct_topics = {item.topic for item in stored_declarations.list_inputs(function) if not item.is_copied}
         self.moved_topics: set[str] = set()
 
     async def load(self) -> None:
@@ -309,12 +309,12 @@ class _KeyByCheck:
         """Returns the hashes of the keys under which the type of `item` was copied."""
         if not any(self._copy_ends.values()) and not any(self._copied.values()):
             return set()
-        stored = map(declarations.decode_keys, self._list_texts(item))
-        return {key for keys in stored if (key := keys.get(declarations.hash_text(item.type)))}
+        stored = map(stored_declarations.decode_keys, self._list_texts(item))
+        return {key for keys in stored if (key := keys.get(stored_declarations.hash_text(item.type)))}
 
     def has_new_type(self) -> bool:
         """Whether an earlier version has handled events, and has not copied all types that this one copies."""
-        copied = [item for item in declarations.list_inputs(self._function) if item.is_copied]
+        copied = [item for item in stored_declarations.list_inputs(self._function) if item.is_copied]
         return bool(self._handled or self._copied) and not all(map(self._get_stored_keys, copied))
 
     async def find_direct_problem(self, item: Input) -> str:
@@ -330,11 +330,11 @@ class _KeyByCheck:
                 return ""
             return _explain_new_group(item) if was_handled else ""
         function = self._function
-        has_same_name = stored_keys == {declarations.hash_text(item.key)}
+        has_same_name = stored_keys == {stored_declarations.hash_text(item.key)}
         stored_code = {
             offset_metadata.get_part(offset_metadata.KEY_CODE_PREFIX, text) for text in self._list_texts(item)
         }
-        is_same = has_same_name and stored_code <= {"", declarations.hash_key_code(function, item.topic)}
+        is_same = has_same_name and stored_code <= {"", stored_declarations.hash_key_code(function, item.topic)}
         key = function.key_by.get(_find_class(function, item))
         # The same code or field can get its value from a changed model or library. Only the last copies are read for that.
         may_differ = not is_same or not (
@@ -383,8 +383,10 @@ class _KeyByCheck:
     async def find_unhandled_copies(self) -> str:
         """Describes waiting copies of a type that the function no longer consumes. All types share their offsets."""
         function = self._function
-        stored_types = {type_hash for text in self._metadata.values() for type_hash in declarations.decode_keys(text)}
-        removed_types = stored_types - {declarations.hash_text(cls.__event__.type) for cls in function.key_by}
+        stored_types = {
+            type_hash for text in self._metadata.values() for type_hash in stored_declarations.decode_keys(text)
+        }
+        removed_types = stored_types - {stored_declarations.hash_text(cls.__event__.type) for cls in function.key_by}
         if not function.key_by or not removed_types:
             return ""
         async with self._bus.assign(self._by_key_partitions) as consumer:
@@ -396,7 +398,7 @@ class _KeyByCheck:
                 async for page in pages:
                     types = set(map(key_by.get_copied_type, page))
                     for name in sorted(name.decode(errors="replace") for name in types):
-                        if declarations.hash_text(name) in removed_types:
+                        if stored_declarations.hash_text(name) in removed_types:
                             return _explain_unhandled_copies(function, name)
         return ""
 
@@ -404,7 +406,7 @@ class _KeyByCheck:
         """Whether the function has stopped for a misplaced record, and the copies of `item` will find its state."""
         has_read = was_handled or any(partition.topic == item.topic for partition in self._handled)
         copied_types = self._list_copied_types(item.topic)
-        is_shared = bool(copied_types) and declarations.hash_text(item.type) not in copied_types
+        is_shared = bool(copied_types) and stored_declarations.hash_text(item.type) not in copied_types
         if not has_read or is_shared or item.topic in self._direct_topics:
             return False
         partitioners = Partitioners(self._bus, self._function)
@@ -418,7 +420,7 @@ class _KeyByCheck:
 
     def _list_copied_types(self, topic: str) -> set[str]:
         texts = (text for partition, text in self._metadata.items() if partition.topic == topic)
-        return {type_hash for text in texts for type_hash in declarations.decode_keys(text)}
+        return {type_hash for text in texts for type_hash in stored_declarations.decode_keys(text)}
 
     def _needs_move(self, topic: str) -> bool:
         is_behind = any(self._copied.get(tp, -1) < offset for tp, offset in self._progress.items() if tp.topic == topic)
@@ -448,10 +450,10 @@ class _KeyByCheck:
         name = self._function.name
         used = []
         table_reader = CommittedRows(self._bus, name)
-        for table in declarations.describe(self._function):
+        for table in stored_declarations.describe(self._function):
             for number in range(await self._bus.count_table_partitions(name, table)):
                 row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
-                stored = None if row is None else declarations.decode(name, table, row)
+                stored = None if row is None else stored_declarations.decode(name, table, row)
                 if stored is not None and await has_rows(table_reader, table, number, stored.kind):
                     used.append(stored)
         return used
@@ -516,8 +518,8 @@ class TableCheck:
         self._process = process
         self._function = function
         self._on_page = on_page
-        self._declarations = declarations.describe(function)
-        self._selection = declarations.describe_selection(function)
+        self._declarations = stored_declarations.describe(function)
+        self._selection = stored_declarations.describe_selection(function)
         selection_row = msgspec.json.encode(self._selection)
         self.encoded = {
             table: {rows.DECLARATION_KEY: msgspec.json.encode(declared), rows.SELECTION_KEY: selection_row}
@@ -540,7 +542,7 @@ class TableCheck:
             selection_row = row and await table_reader.get_row(table, number, rows.SELECTION_KEY)
             if row == encoded[rows.DECLARATION_KEY] and selection_row == encoded[rows.SELECTION_KEY]:
                 continue
-            stored = None if row is None else declarations.decode(self._function.name, table, row)
+            stored = None if row is None else stored_declarations.decode(self._function.name, table, row)
             if problem := await self._find_problem(table_reader, table, number, stored):
                 raise IncompatibleChangeError(f"{self._function.name}: {problem}")
             if stored is not None:
@@ -580,7 +582,7 @@ class TableCheck:
             if row is None:
                 continue
             if not needs_rows or await has_rows(
-                table_reader, table, number, declarations.decode(name, table, row).kind
+                table_reader, table, number, stored_declarations.decode(name, table, row).kind
             ):
                 selection = await table_reader.get_row(table, number, rows.SELECTION_KEY)
                 neighbors.update(msgspec.json.decode(selection, type=Selection).tables if selection else [table])
@@ -602,11 +604,11 @@ class TableCheck:
 
     async def _check_additions(self, previous: Sequence[Input], selection_row: bytes | None) -> None:
         function = self._function
-        inputs = declarations.list_inputs(function)
+        inputs = stored_declarations.list_inputs(function)
         added = [item for item in inputs if not any(_is_same_input(old, item) for old in previous)]
         additions = {f"the new type {item.type}": (item,) for item in added}
         selection = msgspec.json.decode(selection_row, type=Selection) if selection_row else self._selection
-        other_additions = dict.fromkeys(declarations.list_additions(selection, self._selection), inputs)
+        other_additions = dict.fromkeys(stored_declarations.list_additions(selection, self._selection), inputs)
         for addition, items in (additions | other_additions).items():
             if addition in self._additions:
                 continue
@@ -672,7 +674,7 @@ class TableCheck:
     async def _find_unreadable_row(
         self, table_reader: TableReader, table: str, number: int, stored: row_types.RowType | None
     ) -> str:
-        row_type: Any = declarations.get_row_type(self._function, table)
+        row_type: Any = stored_declarations.get_row_type(self._function, table)
         if row_type is Any:
             return ""
         spec = next((spec for spec in self._function.windows if spec.name == table), None)

@@ -19,7 +19,7 @@ from sixfold_events.unique_ids import to_pipeline_id
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.model import Declaration, Filter, GitConfiguration, Patterns
-from sixfold_functions.pipeline.source import definition, triggers
+from sixfold_functions.pipeline.source import pipeline_yaml, triggers
 
 _DESCRIPTION_CHARS_MAX = 1000
 
@@ -103,7 +103,7 @@ async def _evaluate(
     elif (ignored or not own_request) and not pipeline_catalog.is_from_api(change.repository):
         source, destination = await asyncio.to_thread(_read_files, repositories, change)
         if source is not None or destination is not None:
-            reason = source if isinstance(source, str) else ignored or f"the commit has no {definition.FILE}"
+            reason = source if isinstance(source, str) else ignored or f"the commit has no {pipeline_yaml.FILE}"
             filters = GitConfiguration(source_action_name="")
             if isinstance(destination, Declaration):
                 filters = destination.triggers[0].git_configuration
@@ -127,7 +127,7 @@ async def _evaluate_pull_request(
     destination = change.destination_ref.removeprefix("refs/heads/")
     mismatch = await matcher.explain_mismatch(trusted)
     if not mismatch:
-        description = f"{definition.FILE} of {destination} requires an execution, but: {reason}"
+        description = f"{pipeline_yaml.FILE} of {destination} requires an execution, but: {reason}"
         return _Result("failure", f"{description}. Fix the file, or merge {destination}", is_fallback=False)
     for_any_path = [replace(trigger_filter, file_paths=None) for trigger_filter in trusted.pull_request]
     if not await matcher.explain_mismatch(replace(trusted, pull_request=for_any_path)):
@@ -139,7 +139,7 @@ async def _evaluate_pull_request(
         for trigger_filter in trusted.push
         if (trigger_filter.branches or not trigger_filter.tags) and triggers.matches(trigger_filter.branches, source)
     ]
-    for_file = Filter(file_paths=Patterns(includes=[definition.FILE]))
+    for_file = Filter(file_paths=Patterns(includes=[pipeline_yaml.FILE]))
     mismatch = await matcher.explain_mismatch(replace(trusted, pull_request=[*for_source, for_file]))
     if for_source and mismatch:
         return _Result("success", mismatch, is_fallback=True)

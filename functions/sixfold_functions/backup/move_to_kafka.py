@@ -13,7 +13,7 @@ import msgspec
 
 from sixfold import bus as buses
 from sixfold import errors, topics
-from sixfold.bus import Record, TopicPartition, changes, reader
+from sixfold.bus import Record, TopicPartition, export_format, reader
 from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.machine import clock as clocks
@@ -22,7 +22,7 @@ from sixfold.sql.database import BINDING_TABLE
 from sixfold.worker.control import pause
 from sixfold_functions.backup import pauses, restore, settings
 from sixfold_functions.backup.errors import BackupError
-from sixfold_functions.backup.migration import Migration, open_migration
+from sixfold_functions.backup.log_conversion import Migration, open_migration
 from sixfold_functions.backup.restore import Progress
 
 _NOT_COPIED = {"bus", "backup", "run", "tables", "lost+found", system_file.FILE, system_file.GATEWAY_FILE}
@@ -80,7 +80,7 @@ def move(source: Path, data_dir: Path, bus_url: str, clock: clocks.Clock, progre
             states = {group: _read_pause(source, group) for group in migration.offsets}
             result = asyncio.run(_finish_groups(migration, states, bus, progress))
             restore.remove_mark(mark)
-    except changes.NotEmptyError as error:
+    except export_format.NotEmptyError as error:
         raise BackupError(f"{error}. Use another cluster, or delete that topic if nothing needs it") from error
     except OSError as error:
         raise BackupError(f"cannot move {source} to {data_dir}: {error}; fix that, then try again") from error

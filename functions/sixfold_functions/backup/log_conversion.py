@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from sixfold import errors
-from sixfold.bus import batches, changelog_topics, changes, stopped_log
+from sixfold.bus import changelog_topics, export_batches, export_format, stopped_log
 from sixfold.bus.base import Bus, Cleanup, NewRecord, Record, TopicPartition, TopicSpec
 from sixfold_functions.backup.replacements import build_page, derive_topic_id
 
@@ -60,13 +60,13 @@ class Migration:
         """Returns the record at `offset` in one of `topics`."""
         for batch in self._log.read_batches(partition, ""):
             if batch.base_offset <= offset <= batch.last_offset:
-                records = batches.decode_records(batch, partition.topic)
+                records = export_batches.decode_records(batch, partition.topic)
                 return next((record for record in records if record.offset == offset), None)
         return None
 
     def read_pages(
         self, replacements: Mapping[TopicSpec, NewRecord], now_ms: int, progress: Callable[[str], None]
-    ) -> Iterator[changes.Page]:
+    ) -> Iterator[export_format.Page]:
         """Yields the topics, the tables, and the offsets without their metadata.
 
         Each topic of `replacements` has one partition. It comes first, and gets only the given record.
@@ -82,31 +82,31 @@ class Migration:
             starts = tuple(map(self._log.get_start, partitions))
             if spec.cleanup is Cleanup.COMPACT:  # on Kafka, a later start means that rows were lost
                 starts = (0,) * spec.partitions
-            yield changes.Page(topics=[changes.Topic(derive_topic_id(name), spec, starts)])
+            yield export_format.Page(topics=[export_format.Topic(derive_topic_id(name), spec, starts)])
             for partition in partitions:
                 for batch in self._log.read_batches(partition, derive_topic_id(name)):
                     progress(f"reading topic {name}, partition {batch.partition}, offset {batch.base_offset:,}")
-                    yield changes.Page(batches=[batch])
+                    yield export_format.Page(batches=[batch])
 
         for name, table in self.tables.items():
             spec = changelog_topics.build_topic_spec(name, table.partitions)
-            yield changes.Page(topics=[changes.Topic(derive_topic_id(name), spec, (0,) * table.partitions)])
+            yield export_format.Page(topics=[export_format.Topic(derive_topic_id(name), spec, (0,) * table.partitions)])
             for batch in self._read_changelog(table, derive_topic_id(name), now_ms):
                 progress(f"reading {name}, partition {batch.partition}, row {batch.base_offset:,}")
-                yield changes.Page(batches=[batch])
+                yield export_format.Page(batches=[batch])
 
         for group, offsets in self.offsets.items():
             commits = [
-                changes.Commit(group, derive_topic_id(topic), number, committed.offset)
+                export_format.Commit(group, derive_topic_id(topic), number, committed.offset)
                 for (topic, number), committed in offsets.items()
             ]
-            yield changes.Page(commits=commits)
+            yield export_format.Page(commits=commits)
 
-    def _read_changelog(self, table: stopped_log.Table, topic_id: str, now_ms: int) -> Iterator[changes.Batch]:
+    def _read_changelog(self, table: stopped_log.Table, topic_id: str, now_ms: int) -> Iterator[export_format.Batch]:
         for number in range(table.partitions):
             offset = 0
             for entries in _split_rows(self._log.read_rows(table.group, table.name, number), now_ms):
-                yield batches.build_batch(topic_id, number, offset, entries)
+                yield export_batches.build_batch(topic_id, number, offset, entries)
                 offset += len(entries)
 
     async def commit_offsets(self, bus: Bus, group: str) -> None:
@@ -117,8 +117,8 @@ class Migration:
         await bus.reset_offsets(group, offsets, metadata=metadata)
 
 
-def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[batches.Entry]]:
-    entries: list[batches.Entry] = []
+def _split_rows(rows: Iterable[tuple[bytes, bytes]], now_ms: int) -> Iterator[list[export_batches.Entry]]:
+    entries: list[export_batches.Entry] = []
     size_bytes = 0
     for key, value in rows:
         entries.append((key, value, now_ms, []))

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 
 from sixfold.state.table import Table
 from sixfold.workflows import store
-from sixfold.workflows.backlog import SignalBacklog
-from sixfold.workflows.deadlines import HeldSignals
 from sixfold.workflows.execution import Execution
+from sixfold.workflows.signal_backlog import SignalBacklog
+from sixfold.workflows.signal_order import HeldSignals
 from sixfold.workflows.store import Head, Pending
 
 

@@ -14,7 +14,7 @@ from sixfold.machine import clock as clocks
 from sixfold.worker.calls.executor import WorkerSlot
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.processing.extension import WorkerParts
-from sixfold.worker.processing.run import Results
+from sixfold.worker.processing.handled_run import Results
 from sixfold.workflows import failures, history, inbox, store
 from sixfold.workflows.attempts import Attempt
 from sixfold.workflows.cache import ExecutionCache

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import publisher
-from sixfold.bus import Record, TopicSpec, batches, own_events, reader
+from sixfold.bus import Record, TopicSpec, export_batches, own_events, reader
 from sixfold.files import private_files
 from sixfold.machine import platform
 from sixfold.process import Process
@@ -72,7 +72,7 @@ class AccessState:
             self.topics.update({topic.id: topic.spec for topic in change.page.topics if topic.spec.name in _KEYS})
             for batch in change.page.batches:
                 if batch.topic_id in self.topics:
-                    self.records.update(_select(batches.decode_records(batch, self.topics[batch.topic_id].name)))
+                    self.records.update(_select(export_batches.decode_records(batch, self.topics[batch.topic_id].name)))
 
 
 def _select(records: Iterable[Record]) -> dict[Entry, Record]:

@@ -20,7 +20,7 @@ from sixfold.declaration.functions import AnyFunction
 from sixfold.worker.event_time.partition import PartitionCheckpoint, build_sort_key
 from sixfold.worker.event_time.sequencer import Checkpoint
 from sixfold.worker.ordering.origins import Writers
-from sixfold.worker.takeover.changes import IncompatibleChangeError
+from sixfold.worker.takeover.declaration_check import IncompatibleChangeError
 
 LIST_CHARS_MAX = 600
 """Limit of a converted list. The new owner needs the rest of the metadata for its own gaps (`row_locks.py`)."""

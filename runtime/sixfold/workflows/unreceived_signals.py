@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Callable
 from sixfold.invocation.context import Context
 from sixfold.state.table import Table
 from sixfold.workflows import history, inbox, store
-from sixfold.workflows.backlog import SignalBacklog
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.history import Entry, Failure
+from sixfold.workflows.signal_backlog import SignalBacklog
 from sixfold.workflows.store import Head
 
 EARLY_SIGNAL_MS = 7 * 86_400_000
