@@ -1,4 +1,4 @@
-"""The service `mysql.backup`: backs up a database's log continuously, and regularly tests a restore (`restore_check.py`)."""
+"""The service `mysql.backup`: backs up a database's log continuously, and regularly tests a restore."""
 
 from __future__ import annotations
 

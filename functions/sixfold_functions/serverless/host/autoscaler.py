@@ -1,4 +1,4 @@
-"""How many workers one function has now: none while it sleeps (`waker.py`), or what its load needs (`worker_count.py`)."""
+"""How many workers one function has now: none while it sleeps, or as many as its load needs."""
 
 from __future__ import annotations
 

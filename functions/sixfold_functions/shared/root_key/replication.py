@@ -7,7 +7,8 @@ and no log keeps a domain key (a key that encrypts key material) after it was de
 with its own seal, such as a key file.
 
 A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`. It starts to use a
-new domain key, or destroys an old one, only when all zones have the current key set (`kms/keys/domain_key_rotation.py`).
+new domain key, or destroys an old one, only when all zones have the current key set
+(`kms/keys/domain_key_rotation.py`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Sorts the records of one partition number by origin, and decides when each may be handled.
 
-A round (`upstream_monitor.py`) gives a mark and end offsets: every record with an origin before the mark is below these offsets.
-Once they are read, the records before the mark are released in order. Windows close and timers fire between them, at
-their due times. A record that arrives after later ones were released is a straggler, and is released next.
+A round (`upstream_monitor.py`) gives a mark and end offsets: every record with an origin before the mark is below these
+offsets. Once they are read, the records before the mark are released in order. Windows close and timers fire between
+them, at their due times. A record that arrives after later ones were released is a straggler, and is released
+next.
 """
 
 from __future__ import annotations

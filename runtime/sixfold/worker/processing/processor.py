@@ -1,8 +1,8 @@
 """What all processors do around a handler call: store its results, or retry the record, or store a dead letter.
 
 `record_processor.py` and `batch_processor.py` have the loops that call the handler.
-`handled_run.py` marks records as finished. `retry.py` decides what happens after each attempt. `dispatcher.py` keeps records
-that wait for a retry.
+`handled_run.py` marks records as finished. `retry.py` decides what happens after each attempt. `dispatcher.py` keeps
+records that wait for a retry.
 """
 
 from __future__ import annotations

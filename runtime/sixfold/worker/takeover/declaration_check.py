@@ -2,7 +2,7 @@
 
 A worker calls `check_start` and `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
 `sixfold release` calls all for the new code. They change nothing, so the previous version can still continue. Progress
-beyond an offset needs no check except for parked keys, because `worker/takeover/progress_conversion.py` converts it for each ordering.
+beyond an offset needs no check except for parked keys, because `progress_conversion.py` converts it for each ordering.
 `identity_check.py` checks the function's name.
 """
 

@@ -24,7 +24,10 @@ class _MoveLock:
 
 
 async def check_and_move(process: Process, function: AnyFunction) -> None:
-    """Calls `declaration_check.check_key_by`, and moves the offsets of the topics that it returns. Raises its errors and BusError."""
+    """Calls `declaration_check.check_key_by`, and moves the offsets of the topics that it returns.
+
+    Raises its errors and BusError.
+    """
     if not await declaration_check.check_key_by(process, function):
         return
     bus = process.require_bus()

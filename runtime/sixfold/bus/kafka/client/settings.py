@@ -33,7 +33,8 @@ SESSION_TIMEOUT_S = 12.0
 """Default session timeout. A dead member's partitions wait this long. Beside four busy loops on two cores, a restarted
 `sixfold run` returns after 8 s (`make bench NAME=stateful ONLY=restart`). Kafka's own default is 45 s (KIP-735)."""
 SESSION_TIMEOUT_S_MIN = 6.0
-"""Three times the longest interval between heartbeats (`client_lifecycle.py`), and the least that brokers allow by default."""
+"""Three times the longest interval between heartbeats (`client_lifecycle.py`), and the least that brokers allow by
+default."""
 SESSION_TIMEOUT_S_MAX = 3600.0
 VARIABLES = {
     "TLS": "`true` or `false`. By default `true` if a certificate file, a user or a token is set, else `false`.",
@@ -330,8 +331,8 @@ class KafkaSettings:
     """Heartbeat interval. It determines how soon a member learns of a rebalance, and so how long partitions pause
     then."""
     fetch_wait_ms: int = 250
-    """How long a broker delays an empty fetch response; longer in processes with many consumers (`client_lifecycle.py`).
-    Resumed partitions and seeks wait for it; new records end it at once."""
+    """How long a broker delays an empty fetch response; longer in processes with many consumers
+    (`client_lifecycle.py`). Resumed partitions and seeks wait for it; new records end it at once."""
     fetch_partition_bytes: int = 1024 * 1024
     """Maximum bytes per partition and fetch; less with many consumers (`client_lifecycle.py`) or partitions
     (`fetch_scheduler.py`). A larger record is returned when its partition is the first of a request."""
