@@ -39,7 +39,7 @@ SECTIONS = {
     "SIXFOLD_SANDBOX_": "Builds and deployment scripts",
 }
 """Headings for variables, by how their names begin."""
-INTERNAL = ("spawn.py", "startup.py", "processes.py")
+INTERNAL = ("spawn.py", "startup_values.py", "processes.py")
 """Modules that declare variables for Sixfold's own processes."""
 ALL_METRICS = (*metrics.METRICS, *DEPLOY_METRICS, *METRICS, *MYSQL_METRICS, *BACKUP_METRICS)
 
