@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
@@ -55,6 +55,14 @@ class LeaderConnections:
         """Returns the open connection to the partition's leader, or None. If None, call the method `open`."""
         leader = self._connections.get(self._leaders.get(partition, -1))
         return leader if leader is not None and leader.connected() else None
+
+    def group_by_connection(self, partitions: Iterable[TopicPartition]) -> dict[BrokerConnection, list[TopicPartition]]:
+        """Leaves out the partitions for which `get_connection` returns None."""
+        groups: dict[BrokerConnection, list[TopicPartition]] = {}
+        for partition in partitions:
+            if leader := self.get_connection(partition):
+                groups.setdefault(leader, []).append(partition)
+        return groups
 
     async def open(self, partitions: Collection[TopicPartition]) -> str:
         """Finds the leaders of these partitions and connects to them, without retries.
@@ -177,29 +185,22 @@ class Outbox:
         remaining = {TopicPartition(topic, index) for index in partitions}
         failures = 0
         while True:
-            leaderless = {partition for partition in remaining if self._brokers.get_connection(partition) is None}
-            stored = await self._produce(remaining - leaderless, data)
-            remaining -= stored
+            partitions_by_leader = self._brokers.group_by_connection(remaining)
+            remaining -= await self._produce(partitions_by_leader, data)
             if not remaining:
                 return
             problem = await self._brokers.open(remaining)
             if self._context.clock.monotonic() >= deadline_s:
                 reason = problem or "the broker did not store them"
                 raise client_lifecycle.unavailable_error(self._context.bootstrap, f"storing records in {topic}", reason)
-            if problem or leaderless != remaining:
+            if problem or any(remaining.intersection(tried) for tried in partitions_by_leader.values()):
                 failures += 1
                 await self._context.clock.sleep(aiokafka_internals.BROKER_BACKOFF.compute_delay_s(failures))
 
-    async def _produce(self, partitions: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
-        """Sends the record batch `data` to the leaders of `partitions`.
-
-        Returns the partitions that stored it.
-        """
-        partitions_by_leader: dict[BrokerConnection, list[TopicPartition]] = {}
-        for partition in partitions:
-            leader = self._brokers.get_connection(partition)
-            assert leader is not None
-            partitions_by_leader.setdefault(leader, []).append(partition)
+    async def _produce(
+        self, partitions_by_leader: Mapping[BrokerConnection, Sequence[TopicPartition]], data: bytes
+    ) -> set[TopicPartition]:
+        """Sends the record batch `data` to each partition. Returns those that have stored it."""
         timeout_ms = int(self._context.settings.request_timeout_s * 1000)
         responses = []
         for leader, own in partitions_by_leader.items():
@@ -360,11 +361,11 @@ class KafkaChannel:
             self._epochs.unconfirmed.clear()
             data = b"" if result is None else result.records
             fetched = batch_reader.FetchedRecords(self._partition, data, self._offset)
-            records = list(fetched)
+            records = fetched.take_all()
         except (*CONNECTION_ERRORS, batch_reader.DamagedBatchError):
             leader.close()
             return None
-        self._offset = fetched.next_fetch_offset
+        self._offset = fetched.end_offset
         if records:
             self._record_bytes = len(data) / len(records)
         return records

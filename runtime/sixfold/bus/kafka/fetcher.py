@@ -162,7 +162,7 @@ class Fetcher:
         """Sends a fetch to each broker that can take one. Interrupts an extended fetch that lacks a position."""
         if self._failure is not None:
             return
-        wanted = defaultdict[int, dict[TopicPartition, FetchPosition]](dict)
+        wanted: dict[int, dict[TopicPartition, FetchPosition]] = defaultdict(dict)
         unread_brokers = set()
         for partition, state in self._states.items():
             if state.is_paused or (broker := self._select_broker(partition, state)) is None:

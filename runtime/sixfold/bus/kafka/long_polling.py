@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
 from aiokafka import errors as kafka
 
 from sixfold.bus.base import TopicPartition
@@ -135,7 +136,7 @@ class LongPoller:
             try:
                 if previous.wait_ms < self._shared.wait_ms / 2:
                     wait_ms = min(WAIT_MULTIPLIER * previous.wait_ms, self._shared.wait_ms)
-                    response = await self._send(broker, replace(request, wait_ms=wait_ms))
+                    response = await self._send(broker, msgspec.structs.replace(request, wait_ms=wait_ms))
                 else:
                     response = await self._wait_for_change(broker, request, previous)
             finally:
@@ -153,7 +154,7 @@ class LongPoller:
         self.idle_brokers.add(broker)
         try:
             while not waiter.is_included and not waiter.changed.is_set():
-                response = await self._send(broker, replace(request, wait_ms=self._shared.wait_ms))
+                response = await self._send(broker, msgspec.structs.replace(request, wait_ms=self._shared.wait_ms))
                 if _parse_empty_partitions(response) != previous.ends:
                     return response
             await waiter.changed.wait()
@@ -162,4 +163,4 @@ class LongPoller:
             self._shared.wake(broker, waiter)
         if waiter.has_timed_out:
             raise kafka.RequestTimedOutError
-        return await self._send(broker, replace(request, wait_ms=0))
+        return await self._send(broker, msgspec.structs.replace(request, wait_ms=0))

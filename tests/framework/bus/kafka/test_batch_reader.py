@@ -74,7 +74,7 @@ def build_message(offset: int, magic: int, value: bytes, number: int = 0) -> byt
 
 
 def read(data: bytes, offset: int = 0, aborted: Any = ()) -> list[Record]:
-    return list(FetchedRecords(ORDERS, data, offset, aborted))
+    return FetchedRecords(ORDERS, data, offset, aborted).take_all()
 
 
 FIELDS = strategies.none() | strategies.binary(max_size=200)

@@ -15,7 +15,13 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold.bus.base import TopicPartition
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection
-from sixfold.bus.kafka.client.raw_protocol import FetchPosition, FetchRequest, FetchResult, ProduceRequest
+from sixfold.bus.kafka.client.raw_protocol import (
+    FetchPosition,
+    FetchRequest,
+    FetchResult,
+    ProduceRequest,
+    ProduceResult,
+)
 from sixfold.testing import simulation
 
 TIMEOUT_S = 15.0
@@ -69,7 +75,11 @@ async def test_responses_are_read_wherever_the_network_splits_them(seed: int) ->
         A1: FetchResult(6, -1, -1, [], -1, b""),
         B0: FetchResult(0, 3, 3, [], 2, b""),
     }
-    assert (await producing).partitions == {A0: (0, 11), A1: (19, -1), B0: (0, 2**40)}
+    assert (await producing).partitions == {
+        A0: ProduceResult(0, 11),
+        A1: ProduceResult(19, -1),
+        B0: ProduceResult(0, 2**40),
+    }
     connection.close()
 
 
@@ -111,13 +121,13 @@ async def test_a_request_for_metadata_creates_no_topic() -> None:
     """By default, brokers would create it with one partition and a retention of seven days."""
     connection = open_connection()
     connection.write(MetadataRequest(["orders"]))
-    assert b"".join(connection.transport.writelines.call_args.args[0]).endswith(b"orders\0")
+    assert connection.transport.write.call_args.args[0].endswith(b"orders\0")
 
 
 async def test_a_write_to_a_broken_connection_is_a_kafka_error() -> None:
     """Any other error ends the task of aiokafka that sent the request."""
     connection = open_connection()
-    connection.transport.writelines.side_effect = RuntimeError("the handler is closed")
+    connection.transport.write.side_effect = RuntimeError("the handler is closed")
     with pytest.raises(kafka.IncompatibleBrokerVersion):
         connection.send(HeartbeatRequest("group", 1, "member"))
     assert connection.connected()

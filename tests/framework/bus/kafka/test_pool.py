@@ -40,7 +40,7 @@ class Connection(BrokerConnection):
         opened = mock.Mock(host="broker", port=9092, _versions={HeartbeatRequest.API_KEY: (0, 1)})
         opened._writer.is_closing.return_value = False
         super().__init__(opened, "test", TIMEOUT_S)
-        self.transport = mock.Mock(writelines=lambda parts: None, abort=self.on_abort)
+        self.transport = mock.Mock(write=lambda data: None, abort=self.on_abort)
         self.on_close = on_close
         self.broker = broker
         self.busy_until_s = 0.0
@@ -66,6 +66,14 @@ class Connection(BrokerConnection):
     def on_abort(self) -> None:
         self.broker.connections.remove(self)
         self._loop.call_soon(self.connection_lost, None)
+
+
+class Fetch(FetchRequest, dict=True, gc=True):
+    """Takes further attributes."""
+
+
+class Produce(ProduceRequest, dict=True):
+    """Takes further attributes."""
 
 
 class Broker:
@@ -94,8 +102,8 @@ class Broker:
 async def send(client: pool.VirtualConnection, kind: str, duration_s: float = 0.002, throttle_ms: int = 0) -> float:
     """Returns how long the request has waited for its turn."""
     request = {
-        "fetch": FetchRequest({}, 5000, 1, 1),
-        "produce": ProduceRequest({}, -1, 0),
+        "fetch": Fetch({}, 5000, 1, 1),
+        "produce": Produce({}, -1, 0),
         "heartbeat": HeartbeatRequest("group", 1, "member"),
     }[kind]
     sent_s = asyncio.get_running_loop().time()

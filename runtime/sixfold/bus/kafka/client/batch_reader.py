@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import io
 import itertools
+import operator
 import struct
-from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -30,12 +30,14 @@ RUN_BYTES = 256 * 1024
 """The records of a batch are decoded in runs of at most these sizes."""
 
 _START = struct.Struct(">qi")  # an offset, and the size of the rest
+_COUNT = struct.Struct(">I")
 _MAGIC_AT, _CODEC_AT, _LAST_OFFSET_AT, _COUNT_AT, _RECORDS_AT = 16, 22, 23, 57, 61
 _LEGACY_CODEC_AT, _LEGACY_BYTES_MIN = 17, 26
 _CODEC_MASK = 0x07
 _LOG_APPEND_TIME = 1
 _ABORT = b"\0\0"
 """The type of a transaction's marker. It follows a version of two bytes in the key."""
+_get_first_offset = operator.itemgetter(1)
 
 
 class DamagedBatchError(BusError):
@@ -44,6 +46,10 @@ class DamagedBatchError(BusError):
 
 class UnreadableBatchError(FatalBusError):
     """A batch is as its producer wrote it, but its records cannot be found in it."""
+
+
+class _TooLargeToInflateError(Exception):
+    """A batch must be read in parts."""
 
 
 class FetchedRecords:
@@ -57,7 +63,7 @@ class FetchedRecords:
     ) -> None:
         """Reads from `offset` on. `aborted` has the producer and the first offset of each aborted transaction."""
         self._partition = partition
-        self._aborted = deque(sorted((first_offset, producer) for producer, first_offset in aborted))
+        self._aborted = sorted(aborted, key=_get_first_offset, reverse=True)
         self._aborted_producers: set[int] = set()
         self._next_offset = offset
         """The offset after the last record that was decoded or skipped."""
@@ -86,60 +92,75 @@ class FetchedRecords:
         del self._decoded[:count_max]
         return records
 
+    def take_all(self) -> list[Record]:
+        """Returns the remaining records. Their size after decompression has no limit."""
+        records, self._decoded = self._decoded, []
+        for run in self._runs:
+            records += run
+        return records
+
     def _decode_next(self) -> bool:
         self._decoded = next(filter(None, self._runs), [])
         return bool(self._decoded)
 
-    def _decode(self, batches: deque[memoryview]) -> Iterator[list[Record]]:
-        while batches:
-            data = batches.popleft()
+    def _decode(self, batches: list[memoryview]) -> Iterator[list[Record]]:
+        for data in batches:
             batch = self._open(data)
             try:
-                records = batch
-                size_bytes = len(data) - self.inflated_bytes
-                if self._is_skipped(batch):
-                    records = ()
-                elif data[_MAGIC_AT] < 2 or batch.compression_type:
-                    records = self._inflate(batch, data)
+                is_skipped = self._is_skipped(batch)
                 try:
-                    if records:
-                        yield from self._read_runs(records, data, size_bytes + self.inflated_bytes)
-                except UnicodeDecodeError, CorruptRecordException:
+                    for raws in () if is_skipped else self._split_into_runs(batch, data):
+                        yield self._build_records(raws)
+                except UnicodeDecodeError, CorruptRecordException, _TooLargeToInflateError:
                     if data[_MAGIC_AT] < 2:
                         raise
-                    records = None
-                if records is None:
                     yield from self._read_in_parts(batch, data)
             except Exception as error:  # each codec has errors of its own
                 raise UnreadableBatchError(self._describe(str(error) or repr(error), data)) from error
             # Compaction may have removed its last records.
             self._next_offset = max(self._next_offset, batch.next_offset)
 
-    def _read_runs(self, batch: Any, data: memoryview, size_bytes: int) -> Iterator[list[Record]]:
-        """Reads a `batch` of `size_bytes` with aiokafka's parser."""
-        topic, number = self._partition
-        count = int.from_bytes(data[_COUNT_AT:_RECORDS_AT]) if data[_MAGIC_AT] >= 2 else 1
+    def _split_into_runs(self, batch: Any, data: memoryview) -> Iterable[Iterable[Any]]:
+        """Returns the records of `batch` as aiokafka's parser reads them."""
+        size_bytes = len(data)
+        count = 1
+        if data[_MAGIC_AT] < 2:
+            inflated_bytes = _measure_legacy(data)
+            self.inflated_bytes += inflated_bytes
+            size_bytes += inflated_bytes
+        else:
+            (count,) = _COUNT.unpack_from(data, _COUNT_AT)
+            if batch.compression_type:
+                content = _inflate(batch, data)
+                self.inflated_bytes += len(content)
+                size_bytes += len(content)
+                batch = DefaultRecordBatch(content)
+            if count <= RUN_RECORDS and size_bytes <= RUN_BYTES:
+                return (batch,)
         run_records = max(1, min(RUN_RECORDS, count * RUN_BYTES // size_bytes))
         unread = itertools.chain(batch)  # aiokafka's iterator fails if it is asked again after its end
-        for raws in itertools.batched(unread, run_records, strict=False):
-            first = self._next_offset
-            has_append_time = raws[0].timestamp_type == _LOG_APPEND_TIME
-            records = [
-                Record(
-                    topic,
-                    number,
-                    raw.offset,
-                    -1 if raw.timestamp is None else raw.timestamp,
-                    raw.key,
-                    raw.value,
-                    tuple(raw.headers),
-                    has_append_time,
-                )
-                for raw in raws
-                if raw.offset >= first
-            ]
-            self._next_offset = max(first, raws[-1].offset + 1)
-            yield records
+        return itertools.batched(unread, run_records, strict=False)
+
+    def _build_records(self, raws: Iterable[Any]) -> list[Record]:
+        topic, number = self._partition
+        first = self._next_offset
+        records = [
+            Record(
+                topic,
+                number,
+                raw.offset,
+                -1 if raw.timestamp is None else raw.timestamp,
+                raw.key,
+                raw.value,
+                tuple(raw.headers),
+                raw.timestamp_type == _LOG_APPEND_TIME,
+            )
+            for raw in raws
+            if raw.offset >= first
+        ]
+        if records:
+            self._next_offset = records[-1].offset + 1
+        return records
 
     def _open(self, data: memoryview) -> Any:
         magic = data[_MAGIC_AT]
@@ -164,28 +185,15 @@ class FetchedRecords:
         """Whether `batch` is a marker or was aborted. Call it for each batch, in their order."""
         if batch.producer_id is None:  # a format from before transactions
             return False
-        while self._aborted and self._aborted[0][0] <= batch.base_offset:
-            self._aborted_producers.add(self._aborted.popleft()[1])
+        while self._aborted and _get_first_offset(self._aborted[-1]) <= batch.base_offset:
+            producer, _ = self._aborted.pop()
+            self._aborted_producers.add(producer)
         if not batch.is_control_batch:
             return bool(batch.is_transactional and batch.producer_id in self._aborted_producers)
         marker = next(iter(batch), None)  # compaction can leave the batch without it
         if marker is not None and marker.key[2:4] == _ABORT:
             self._aborted_producers.discard(batch.producer_id)
         return True
-
-    def _inflate(self, batch: Any, data: memoryview) -> Any:
-        """Returns `batch` for aiokafka's parser; None if it is too large for that."""
-        if data[_MAGIC_AT] < 2:
-            self.inflated_bytes += _measure_legacy(data)
-            return batch
-        content = bytearray(data[:_RECORDS_AT])
-        for part in decompression.iter_parts(batch.compression_type, data[_RECORDS_AT:]):
-            if len(content) + len(part) > INFLATED_BYTES_MAX:
-                return None
-            content += part
-        self.inflated_bytes += len(content)
-        content[_CODEC_AT] &= ~_CODEC_MASK
-        return DefaultRecordBatch(content)
 
     def _read_in_parts(self, batch: Any, data: memoryview) -> Iterator[list[Record]]:
         stream = io.BufferedReader(decompression.Stream(batch.compression_type, data[_RECORDS_AT:]))
@@ -200,9 +208,9 @@ class FetchedRecords:
             raise ValueError("it continues after its last record")
 
 
-def _split(data: memoryview) -> deque[memoryview]:
+def _split(data: memoryview) -> list[memoryview]:
     """Returns the complete batches. A broker cuts the last one at the size limit of the fetch."""
-    batches = deque[memoryview]()
+    batches = []
     while len(data) >= _LEGACY_BYTES_MIN:
         end = max(_START.size + _START.unpack_from(data)[1], _LEGACY_BYTES_MIN)  # less fails the checksum
         if end > len(data):
@@ -210,6 +218,17 @@ def _split(data: memoryview) -> deque[memoryview]:
         batches.append(data[:end])
         data = data[end:]
     return batches
+
+
+def _inflate(batch: Any, data: memoryview) -> bytearray:
+    """Returns the bytes of `batch` without compression. Raises _TooLargeToInflateError."""
+    content = bytearray(data[:_RECORDS_AT])
+    for part in decompression.iter_parts(batch.compression_type, data[_RECORDS_AT:]):
+        if len(content) + len(part) > INFLATED_BYTES_MAX:
+            raise _TooLargeToInflateError
+        content += part
+    content[_CODEC_AT] &= ~_CODEC_MASK
+    return content
 
 
 def _read_next_offset(data: memoryview) -> int:

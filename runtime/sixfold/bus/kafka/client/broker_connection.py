@@ -9,8 +9,9 @@ import asyncio
 import io
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 from aiokafka import errors as kafka
 from aiokafka.conn import CloseReason
 from aiokafka.protocol.metadata import MetadataRequest
@@ -26,7 +27,7 @@ OnDone = Callable[[BaseException | None], None]
 OnClose = Callable[["BrokerConnection", CloseReason | None], None]
 
 
-class _Pending(NamedTuple):
+class _Pending(msgspec.Struct, frozen=True):
     """A request that waits for its response."""
 
     correlation_id: int
@@ -92,7 +93,7 @@ class BrokerConnection(asyncio.Protocol):
             body = [request.encode()]
         size_bytes = len(header) + sum(map(len, body))
         try:
-            self.transport.writelines([size_bytes.to_bytes(_FIELD_BYTES) + header, *body])
+            self.transport.write(b"".join([size_bytes.to_bytes(_FIELD_BYTES), header, *body]))
         except (OSError, RuntimeError) as error:  # uvloop raises the second, which would end a task of aiokafka
             self.close(CloseReason.CONNECTION_BROKEN, error)
             raise self._closed_error(error) from error

@@ -135,7 +135,7 @@ class Pacer:
             self._starved_since_s = math.inf  # that was an earlier client of the connection
             self._uploading_until_s = -math.inf
             self._is_upload_fast = now_s - sent_s < CHECK_INTERVAL_S / 4
-        elif isinstance(request, FetchRequest):
+        elif (delay_s > 0 or self._fetch_bytes_max is not None) and isinstance(request, FetchRequest):
             self._resize_fetches(is_dropped=delay_s > 0 and not response.partitions, now_s=now_s)
 
     def _resize_fetches(self, *, is_dropped: bool, now_s: float) -> None:

@@ -8,12 +8,10 @@ Source: https://kafka.apache.org/protocol.html.
 
 from __future__ import annotations
 
-import itertools
-import operator
+import functools
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 import msgspec
 
@@ -23,6 +21,7 @@ NO_BROKER = -1
 _NULL_STRING = b"\xff\xff"
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
+_HEADER = struct.Struct(">hhi")  # API, version, correlation id
 _PRODUCE = struct.Struct(">hii")  # acks, timeout, topics
 _PRODUCE_PARTITION = struct.Struct(">ii")  # partition, size of the batch
 _PRODUCE_RESULT = struct.Struct(">ihq16x")  # partition, error, base offset
@@ -34,18 +33,17 @@ _ABORTED = struct.Struct(">qq")  # producer, first offset
 _FETCH_RECORDS = struct.Struct(">ii")  # preferred replica, size of the batches
 
 
-class ProduceResult(NamedTuple):
+class ProduceResult(msgspec.Struct, frozen=True, gc=False):
     error_code: int
     base_offset: int
 
 
-class ProduceResponse(NamedTuple):
+class ProduceResponse(msgspec.Struct, frozen=True, gc=False):
     partitions: dict[TopicPartition, ProduceResult]
     throttle_time_ms: int
 
 
-@dataclass
-class ProduceRequest:
+class ProduceRequest(msgspec.Struct):
     """Stores one encoded batch in each of several partitions."""
 
     API_KEY: ClassVar[int] = 0
@@ -59,7 +57,7 @@ class ProduceRequest:
     """May raise an error to withhold the request, which can have waited long for a connection or a quota."""
 
     def encode(self) -> list[bytes]:
-        """Returns the body in parts, so that no batch is copied. Call it immediately before the write."""
+        """Returns the body in parts. Call it immediately before the write."""
         if self.before_write is not None:
             self.before_write()
         topics = group_by_topic(sorted(self.batches))
@@ -106,15 +104,14 @@ class FetchResult(msgspec.Struct, frozen=True, gc=False):
     records: bytes
 
 
-class FetchResponse(NamedTuple):
+class FetchResponse(msgspec.Struct, frozen=True, gc=False):
     partitions: dict[TopicPartition, FetchResult]
     """Empty after an error of the whole request, and if the response would have exceeded a quota."""
     error_code: int = 0
     throttle_time_ms: int = 0
 
 
-@dataclass
-class FetchRequest:
+class FetchRequest(msgspec.Struct, gc=False):
     """Reads partitions. The broker responds as soon as it has `bytes_min`, and fills the response in their order."""
 
     API_KEY: ClassVar[int] = 1
@@ -139,7 +136,7 @@ class FetchRequest:
                 fields = partition.partition, position.leader_epoch, position.offset, -1, self.partition_bytes_max
                 parts.append(_FETCH_PARTITION.pack(*fields))
         parts += _INT32.pack(0), _encode_string(self.rack)  # no topics to forget
-        return [b"".join(parts)]
+        return parts
 
     @staticmethod
     def decode_response(data: memoryview) -> FetchResponse:
@@ -176,14 +173,22 @@ def get_wait_ms(request: object) -> int:
 
 
 def encode_header(request: RawRequest, correlation_id: int, client_id: str) -> bytes:
-    return struct.pack(">hhi", request.API_KEY, request.API_VERSION, correlation_id) + _encode_string(client_id)
+    return _HEADER.pack(request.API_KEY, request.API_VERSION, correlation_id) + _encode_string(client_id)
 
 
 def group_by_topic(partitions: Iterable[TopicPartition]) -> list[tuple[str, list[TopicPartition]]]:
     """Keeps the order, so a topic recurs unless the partitions are sorted."""
-    return [(topic, list(group)) for topic, group in itertools.groupby(partitions, operator.attrgetter("topic"))]
+    groups: list[tuple[str, list[TopicPartition]]] = []
+    last_topic = None
+    for partition in partitions:
+        if partition.topic != last_topic:
+            last_topic = partition.topic
+            groups.append((last_topic, []))
+        groups[-1][1].append(partition)
+    return groups
 
 
+@functools.lru_cache(maxsize=1024)
 def _encode_string(text: str | None) -> bytes:
     if text is None:
         return _NULL_STRING

@@ -269,7 +269,7 @@ class Sender:
 
     def _start_requests(self) -> None:
         """Sends the next batches to each leader that can take a request."""
-        requests = defaultdict[int, _Request](_Request)
+        requests: dict[int, _Request] = defaultdict(_Request)
         for partition, queue in list(self._queues.items()):
             if queue.is_sending:
                 continue
@@ -333,7 +333,7 @@ class Sender:
         """Returns a batch with the next records of `queue`. It exceeds `room_bytes` only with a single record."""
         first = queue.appends[0]
         records = RecordBatch(min(room_bytes, first.batch_bytes_max))
-        appends = list[Append]()
+        appends: list[Append] = []
         for append in queue.appends:
             if appends and (append.is_alone or first.is_alone or append.check_owned is not first.check_owned):
                 break
