@@ -82,7 +82,7 @@ async def measure_ours(broker: Broker | None, size: Scale, checkout: Path = ROOT
     environment = ours.build_environment(checkout)
     async with create_log(broker) as place, ours.run_workers("count", place, environment=environment) as workers:
         pids = {"workers": workers.pid} | ({} if broker is None else {"broker": broker.pid})
-        command = [sys.executable, "-m", ours.__name__, str(place.data_dir)]
+        command = [sys.executable, "-m", "bench.workflows.client", str(place.data_dir)]
         return await sides.run_client(command, place.url, pids, size, environment)
 
 

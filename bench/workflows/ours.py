@@ -1,4 +1,4 @@
-"""Runs the workflows of `app` with `sixfold run`. `python -m … DIRECTORY JOB` is the client of `app.count`."""
+"""Runs the workflows of `app` with `sixfold run`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,13 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
-import uvloop
 from tests.support.buses import BusLocation
 from tests.support.waiting import eventually
 
 from bench import checkouts
 from bench.runtime.sides import ROOT
 from bench.workflows import app, load
-from sixfold import App, Event
+from sixfold import Event
 from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.publisher import Publisher
 from sixfold.workflows.functions import build_functions
@@ -119,17 +118,3 @@ async def read_results(place: BusLocation, runs: int) -> dict[str, list[list[str
                         assert isinstance(event, app.Reported)
                         results[event.run_id].append(event.receipts)
     return results
-
-
-async def main(directory: Path, job: load.Job) -> None:
-    async with App("bench", functions=(app.count,)).client(job.address, data_dir=directory) as client:
-
-        async def execute(number: int) -> int:
-            handle = await client.start(app.count, app.Started(run_id=str(number)))
-            return await handle.result()
-
-        await load.measure(job, execute)
-
-
-if __name__ == "__main__":
-    uvloop.run(main(Path(sys.argv[1]), load.Job.parse(sys.argv[2])))
