@@ -101,7 +101,9 @@ class Catalog:
                     )
         for function in self.user_functions:
             if functions.setdefault(function.name, function) is not function:
-                raise CapabilityError(f"a capability already has a function {function.name}; rename yours with name=")
+                raise CapabilityError(
+                    f"another function of yours or of a capability is also named {function.name}; rename yours with name="
+                )
         _ = self.services  # compares their names with those of the functions
         return {function.name: function for function in key_by.expand(functions.values())}
 
