@@ -30,6 +30,7 @@ from tests.support.waiting import eventually_sync
 from sixfold import Context, Event, TableSpec, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
 from sixfold.bus.kafka.client.broker_connection import BrokerConnection
+from sixfold.bus.kafka.client.raw_protocol import RawRequest
 from sixfold.bus.kafka.client.topic_versions import TopicVersionsRequest
 from sixfold.errors import DeclarationError
 from sixfold.process import Process
@@ -390,7 +391,8 @@ async def test_a_function_requests_nothing_about_foreign_topics(
             process.stopping.set()
             await task
     monkeypatch.undo()
-    assert not [type(request).__name__ for request in requests if foreign in repr(vars(request))]
+    contents = [request if isinstance(request, RawRequest) else vars(request) for request in requests]
+    assert not [content for content in contents if foreign in repr(content)]
     lists_all = any(isinstance(request, MetadataRequest) and request._topics is None for request in requests)
     lists_all |= any(isinstance(request, TopicVersionsRequest) and request._names is None for request in requests)
     assert lists_all == has_pattern
