@@ -739,7 +739,10 @@ def compare(program: Program, bus: str, actual: Results, expected: Results) -> N
     expected_outputs = normalize(expected.outputs)
     expect_equal("outputs", sorted(outputs), sorted(expected_outputs))
     expect_equal("orders", group_ordered(program, outputs), group_ordered(program, expected_outputs))
-    if len(set(program.steps)) < len(program.steps):
+    has_copies = len(set(program.steps)) < len(program.steps)
+    if program.delivery != "at-least-once" and not has_copies:
+        expect_equal("dead letters", Counter(actual.dead_letters), Counter(expected.dead_letters))
+    if has_copies:
         # The timer of a copy may replace that of its original. A copy of a failed event may be skipped or fail too.
         normalize = lambda values: [*dict.fromkeys(values)]  # noqa: E731
     expect_equal("reminders", Counter(normalize(actual.reminders)), Counter(normalize(expected.reminders)))

@@ -13,7 +13,17 @@ import heapq
 import itertools
 import traceback
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Hashable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass, field
 
 import msgspec
@@ -421,6 +431,16 @@ class ListedDeadLetter:
         """The id of the repeatable batch with which it must be redriven; empty if there is none."""
         return self.letter.batch.rpartition(".")[2]
 
+    @property
+    def record_id(self) -> Hashable:
+        """The same for the letters of one record. Without a transaction, a crash can store a letter twice."""
+        return self.letter.batch or (self.number if self.letter.offset < 0 else _identify_record(self.letter))
+
+    @property
+    def group_id(self) -> Hashable:
+        """The same for the letters that are redriven together."""
+        return self.batch_id or self.record_id
+
 
 @dataclass
 class Summary:
@@ -596,12 +616,12 @@ class DeadLetters:
         called with the count sent so far. Raises errors of the bus; dead letters sent before the error are marked as
         handled. Unless `out_of_order` is true, the worker skips those that could undo later events (`redrive_order.py`).
         It skips duplicates in any case, unless `numbers` names them too. A letter of a repeatable batch is sent with all
-        others of that batch, in one transaction.
+        others of that batch, in one transaction. Several letters of one record are sent as one.
         """
         result = RedriveResult()
         chunk: list[ListedDeadLetter] = []
         size = max(1, round(rate_per_s * CHUNK_S))
-        async with self._select(await self._add_batch_members(numbers)) as selected:
+        async with self._select(await self._add_group_members(numbers)) as selected:
             retry_topic = self._function.retry_topic
             partitions = (await ensure_failure_topics(self._bus, self._function, {retry_topic}))[retry_topic].partitions
             send = functools.partial(
@@ -614,7 +634,7 @@ class DeadLetters:
                 skips[_locate(listed)] += bool(listed.letter.skipped)
                 first_numbers.setdefault(_locate(listed), listed.number)
             ordered = _sort_by_event(selected, first_numbers, has_time_order=self._function.ordering == "time")
-            for group in _group_by_batch(ordered):
+            for group in _group(ordered):
                 sendable = []
                 for listed in group:
                     if listed.letter.redrives - skips[_locate(listed)] >= redrives_max:
@@ -663,14 +683,21 @@ class DeadLetters:
         new = (listed async for listed in self._read(result.next_number) if self._is_own(listed))
         return [listed async for listed in new if _identify_record(listed.letter) in result.records]
 
-    async def _add_batch_members(self, numbers: Collection[int] | None) -> Collection[int] | None:
-        """Adds the other letters of their batches, except those without a value. A caller may have refused to read that."""
+    async def _add_group_members(self, numbers: Collection[int] | None) -> Collection[int] | None:
+        """Adds the other letters of their records, and of their batches.
+
+        Of a batch, it leaves out those without a value. A caller may have refused to read that.
+        """
         if numbers is None:
             return None
-        members = [listed async for listed in self.iter_letters() if listed.batch_id]
-        batch_ids = {listed.batch_id for listed in members if listed.number in numbers}
-        added = [listed.number for listed in members if listed.batch_id in batch_ids and not listed.letter.missing]
-        return {*numbers, *added}
+        named_groups = set()
+        groups: dict[int, Hashable] = {}
+        async for listed in self.iter_letters():
+            if listed.number in numbers:
+                named_groups.add(listed.group_id)
+            if not (listed.batch_id and listed.letter.missing):
+                groups[listed.number] = listed.group_id
+        return {*numbers, *(number for number, group_id in groups.items() if group_id in named_groups)}
 
     async def _restore(self, listed: ListedDeadLetter) -> ListedDeadLetter | None:
         """Returns `listed` with its value; None if that is missing, and the original record no longer exists."""
@@ -753,17 +780,17 @@ class DeadLetters:
         return [listed.number for listed in letters]
 
 
-def _group_by_batch(letters: Iterable[ListedDeadLetter]) -> Iterable[list[ListedDeadLetter]]:
-    """Returns the letters of each repeatable batch in the order of its records, and each other letter alone."""
-    groups: dict[str | int, list[ListedDeadLetter]] = {}
+def _group(letters: Iterable[ListedDeadLetter]) -> Iterable[list[ListedDeadLetter]]:
+    """Returns the letters of each repeatable batch in the order of its records, and those of each other record."""
+    groups: dict[Hashable, list[ListedDeadLetter]] = {}
     for listed in letters:
-        groups.setdefault(listed.batch_id or listed.number, []).append(listed)
+        groups.setdefault(listed.group_id, []).append(listed)
     return [sorted(group, key=lambda listed: listed.number) for group in groups.values()]
 
 
 def _without_copies(letters: Iterable[ListedDeadLetter]) -> Iterable[ListedDeadLetter]:
-    """On Kafka, a crash can store the letters of a batch twice. Their `batch` has their place in it."""
-    return {listed.letter.batch or listed.number: listed for listed in letters}.values()
+    """Keeps the newest letter of each record."""
+    return {listed.record_id: listed for listed in letters}.values()
 
 
 def _is_whole(group: Sequence[ListedDeadLetter]) -> bool:

@@ -1,0 +1,99 @@
+"""A dead letter stands for its record. So a crash must not leave the letter of a record that is handled again."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+from tests.support import buses, naming
+from tests.support.waiting import eventually, wait_until_equal
+
+from sixfold import Context, PermanentError, TableSpec, function
+from sixfold.bus import NewRecord, TopicSpec
+from sixfold.bus.base import Record
+from sixfold.testing import LIMITS, Faults, Harness
+from sixfold.testing.faults import InjectedCrashError, _FaultyConsumer
+from sixfold.worker.failures import dead_letters
+
+COUNT = 12
+SETTINGS = dataclasses.replace(LIMITS, topics_s=0.05)
+
+
+@pytest.mark.integrity
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    "bus_location", ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow])], indirect=True
+)
+async def test_each_record_counts_once_after_crashes_and_a_redrive(
+    bus_location: buses.BusLocation, names: naming.Names, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The records have no ids. After their letters, one would succeed, and another one would fail again."""
+    failing = {"3", "5"}
+    crashes_left = 2
+
+    @function(name=names("count"), on=names("in"), emits=names("out"), tables=TableSpec("calls", int))
+    async def count(value: dict[str, Any], ctx: Context) -> dict[str, Any]:
+        if ctx.key in failing:
+            raise PermanentError("rejected" + " " * 1_500 * is_large)
+        calls = ctx.table("calls", int)
+        calls.put(ctx.key, await calls.get(ctx.key, 0) + 1)
+        return {"number": value["number"]}
+
+    async def commit_until_letter(self: _FaultyConsumer, **arguments: Any) -> None:
+        """Crashes as soon as Kafka would have a dead letter."""
+        nonlocal crashes_left
+        topics = {record.topic for record in arguments["records"]}
+        assert not (arguments.get("atomic") and bus_location.is_kafka and names("out") in topics)
+        if not (crashes_left and count.dead_letter_topic in topics):
+            return await self._consumer.commit(**arguments)
+        await self._consumer.commit(**(arguments if arguments.get("atomic") else {"records": arguments["records"]}))
+        crashes_left -= 1
+        if any((record.topic, record.key) == (count.dead_letter_topic, b"3") for record in arguments["records"]):
+            failing.discard("3")
+        raise InjectedCrashError("killed after a dead letter")
+
+    async def count_rows() -> int:
+        return len(await harness.table(count, "calls"))
+
+    monkeypatch.setattr(_FaultyConsumer, "commit", commit_until_letter)
+    topics = [TopicSpec(name=names("in"), partitions=2), TopicSpec(name=names("out"), partitions=1)]
+    options = {"bus": bus_location.url, "topics": topics, "limits": SETTINGS, "faults": Faults()}
+    async with Harness(count, allow_dead_letters=True, **options) as harness:
+        await harness.until_idle(120)
+        await harness.bus.alter_topic(TopicSpec(name=count.dead_letter_topic, partitions=1, record_bytes_max=3_500))
+        records = [NewRecord(names("in"), b'{"number": %d}' % number, b"%d" % number) for number in range(COUNT)]
+        await harness.publish_records(*records)
+        await harness.until_idle(120)
+        assert sorted(letter.key for letter in await harness.dead_letters(count)) == [b"3", b"5"]
+        assert await count_rows() == COUNT - 2
+
+        failing.clear()
+        async with dead_letters.DeadLetters(harness.bus, count) as letters:
+            await letters.redrive(None)
+        await wait_until_equal(count_rows, COUNT)
+        await harness.until_idle(120)
+        assert await harness.table(count, "calls") == {str(number): 1 for number in range(COUNT)}
+        assert {value["number"] for value in await harness.emitted(names("out"))} == set(range(COUNT))
+
+
+@pytest.mark.integrity
+@pytest.mark.parametrize("numbers", [None, {0}, {2}])
+async def test_two_letters_of_one_record_are_redriven_as_one(numbers: set[int] | None) -> None:
+    """A function without state stores a letter again after a crash."""
+    handled: list[int] = []
+
+    @function(on="in")
+    async def mail(value: dict[str, int]) -> None:
+        handled.append(value["number"])
+
+    async with Harness(mail, limits=SETTINGS, allow_dead_letters=True) as harness:
+        records = [Record("in", 0, number, 5, None, b'{"number": %d}' % number, ()) for number in (0, 1, 0)]
+        for attempts, record in enumerate(records, 1):
+            await harness.bus.publish([dead_letters.to_dead_letter(mail, record, attempts, ValueError())])
+        async with dead_letters.DeadLetters(harness.bus, mail) as letters:
+            result = await letters.redrive(numbers, rate_per_s=10)
+            waiting = [listed.number async for listed in letters.iter_letters()]
+        await eventually(lambda: handled, "the worker has found its retry topic")
+        await harness.until_idle()
+    assert (result.sent, waiting, handled) == (([0, 1, 2], [], [0, 1]) if numbers is None else ([0, 2], [1], [0]))
