@@ -80,7 +80,7 @@ async def test_each_record_counts_once_after_crashes_and_a_redrive(
 @pytest.mark.integrity
 @pytest.mark.parametrize("numbers", [None, {0}, {2}])
 async def test_two_letters_of_one_record_are_redriven_as_one(numbers: set[int] | None) -> None:
-    """A function without state stores a letter again after a crash."""
+    """A function without state stores a letter again after a crash. On a mirror, another record can have its position."""
     handled: list[int] = []
 
     @function(on="in")
@@ -88,7 +88,7 @@ async def test_two_letters_of_one_record_are_redriven_as_one(numbers: set[int] |
         handled.append(value["number"])
 
     async with Harness(mail, limits=SETTINGS, allow_dead_letters=True) as harness:
-        records = [Record("in", 0, number, 5, None, b'{"number": %d}' % number, ()) for number in (0, 1, 0)]
+        records = [Record("in", 0, 7, 5, None, b'{"number": %d}' % number, ()) for number in (0, 1, 0)]
         for attempts, record in enumerate(records, 1):
             await harness.bus.publish([dead_letters.to_dead_letter(mail, record, attempts, ValueError())])
         async with dead_letters.DeadLetters(harness.bus, mail) as letters:

@@ -434,7 +434,10 @@ class ListedDeadLetter:
     @property
     def record_id(self) -> Hashable:
         """The same for the letters of one record. Without a transaction, a crash can store a letter twice."""
-        return self.letter.batch or (self.number if self.letter.offset < 0 else _identify_record(self.letter))
+        letter = self.letter
+        if letter.batch or letter.offset < 0:
+            return letter.batch or self.number
+        return _identify_record(letter), hash((letter.key, letter.value))  # on a mirror, positions have other records
 
     @property
     def group_id(self) -> Hashable:
