@@ -205,6 +205,8 @@ async def test_only_the_dead_letters_of_the_version_are_redriven_and_only_once(
     forged = create_letter(function, failed)  # names a record of a topic that the version may not read
     await bus.publish([NewRecord(function.topics[0], b"secret", partition=0, timestamp_ms=0)])
     await bus.publish([NewRecord(forged.topic, b"", forged.key, [*forged.headers, (MISSING, b"too large")])])
+    copy = create_letter(function, failed, b"first")
+    await bus.publish([NewRecord(copy.topic, copy.value, copy.key, [*copy.headers, (MISSING, b"too large")])])
     for _ in range(2):
         await redrive(process, failed, function)
     assert await read_values(bus, f"{function.name}.retry") == [b"first", b"second"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import subprocess
 import sys
@@ -81,7 +82,7 @@ def replace_codes(monkeypatch: pytest.MonkeyPatch, api: str, codes: Iterator[int
             response.error_code = response.error_code or next(codes, 0)
         elif api == "Produce":
             for partition, result in response.partitions.items():
-                response.partitions[partition] = result._replace(error_code=result.error_code or next(codes, 0))
+                response.partitions[partition] = copy.replace(result, error_code=result.error_code or next(codes, 0))
         else:
             for _, entries in response.errors if hasattr(response, "errors") else response.topics:
                 entries[:] = [(index, code or next(codes, 0), *rest) for index, code, *rest in entries]

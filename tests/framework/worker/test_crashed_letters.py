@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from tests.support import buses, naming
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, wait_until_equal
 
 from sixfold import Context, PermanentError, TableSpec, function
@@ -60,11 +61,11 @@ async def test_each_record_counts_once_after_crashes_and_a_redrive(
     topics = [TopicSpec(name=names("in"), partitions=2), TopicSpec(name=names("out"), partitions=1)]
     options = {"bus": bus_location.url, "topics": topics, "limits": SETTINGS, "faults": Faults()}
     async with Harness(count, allow_dead_letters=True, **options) as harness:
-        await harness.until_idle(120)
+        await harness.until_idle(HANG_TIMEOUT_S)
         await harness.bus.alter_topic(TopicSpec(name=count.dead_letter_topic, partitions=1, record_bytes_max=3_500))
         records = [NewRecord(names("in"), b'{"number": %d}' % number, b"%d" % number) for number in range(COUNT)]
         await harness.publish_records(*records)
-        await harness.until_idle(120)
+        await harness.until_idle(HANG_TIMEOUT_S)
         assert sorted(letter.key for letter in await harness.dead_letters(count)) == [b"3", b"5"]
         assert await count_rows() == COUNT - 2
 
@@ -72,7 +73,7 @@ async def test_each_record_counts_once_after_crashes_and_a_redrive(
         async with dead_letters.DeadLetters(harness.bus, count) as letters:
             await letters.redrive(None)
         await wait_until_equal(count_rows, COUNT)
-        await harness.until_idle(120)
+        await harness.until_idle(HANG_TIMEOUT_S)
         assert await harness.table(count, "calls") == {str(number): 1 for number in range(COUNT)}
         assert {value["number"] for value in await harness.emitted(names("out"))} == set(range(COUNT))
 

@@ -437,7 +437,8 @@ class ListedDeadLetter:
         letter = self.letter
         if letter.batch or letter.offset < 0:
             return letter.batch or self.number
-        return _identify_record(letter), hash((letter.key, letter.value))  # on a mirror, positions have other records
+        # The position is not enough: a mirror has other records there, and a caller may refuse to read a missing value.
+        return _identify_record(letter), hash((letter.key, letter.value)), bool(letter.missing)
 
     @property
     def group_id(self) -> Hashable:
