@@ -96,6 +96,22 @@ def test_a_table_lags_an_output_by_at_most_half_a_second(transaction_s: float) -
     simulation.run(scenario())
 
 
+def test_a_retry_waits_for_an_atomic_commit_with_its_offset() -> None:
+    async def scenario() -> None:
+        async with run_function() as function:
+            function.committer.atomic_topics = frozenset({"f.retry"})
+            function.committer.commits_separately = True
+            function.commits.clear()
+            function.handle("f.retry")
+            function.handle()
+            await function.clock.sleep(LAG_S_MAX)
+        commits = [(record.topic, commit["atomic"]) for commit in function.commits for record in commit["records"]]
+        assert commits == [("out", False), ("f.retry", True)]
+        assert function.commits[-1]["offsets"]
+
+    simulation.run(scenario())
+
+
 def test_outputs_do_not_wait_for_the_few_commits_of_rows() -> None:
     async def scenario() -> None:
         async with run_function() as function:
