@@ -6,6 +6,7 @@ then runs to the end.
 
 from __future__ import annotations
 
+import copy
 import tempfile
 import uuid
 from collections import Counter, defaultdict
@@ -63,7 +64,15 @@ class Scenario:
             handled = {number for number, _ in await self._read_outputs()}
             return all(step.number in handled for step in self._steps if step.topic in last.topics)
 
-        await self._host.run_to_end(last, len(program.phases), has_outputs)
+        try:
+            await self._host.run_to_end(last, len(program.phases), has_outputs)
+        except host.RejectedError as error:
+            # A version that stops only at a stored row has already copied the events of its new topic. These must not be
+            # skipped, so the remedy is to correct its row type.
+            if "no longer consumes" not in str(error) or "the stored value" not in rejections[-1]:
+                raise
+            last = self._versions[len(program.phases)] = copy.replace(last, topics=program.phases[-1].version.topics)
+            await self._host.run_to_end(last, len(program.phases), has_outputs)
         outputs = await self._read_outputs()
         self._compare_outputs(outputs)
         if last.row_type is not None:
