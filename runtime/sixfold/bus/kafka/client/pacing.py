@@ -31,7 +31,7 @@ one, so a large fetch may never succeed."""
 STARVED_S = 120.0
 """If a quota has emptied every fetch for this long, waiting for it no longer counts as progress."""
 EXTENSIONS_MAX = 40
-_QUOTAS = {ProduceRequest: "producer_byte_rate or ", FetchRequest: "consumer_byte_rate or "}
+_QUOTAS: dict[type, str] = {ProduceRequest: "producer_byte_rate or ", FetchRequest: "consumer_byte_rate or "}
 
 
 class ThrottleMeter:
