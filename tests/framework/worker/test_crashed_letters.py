@@ -12,22 +12,26 @@ from tests.support.waiting import eventually, wait_until_equal
 
 from sixfold import Context, PermanentError, TableSpec, function
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.bus.base import Record
+from sixfold.bus.base import Record, RecordTooLargeError
 from sixfold.testing import LIMITS, Faults, Harness
 from sixfold.testing.faults import InjectedCrashError, _FaultyConsumer
 from sixfold.worker.failures import dead_letters
 
 COUNT = 12
-SETTINGS = dataclasses.replace(LIMITS, topics_s=0.05)
+SETTINGS = dataclasses.replace(LIMITS, topics_s=0.05, bus_backoff_s=0.01)
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(("is_large", "rejections"), [(False, 0), (True, 0), (False, 6)])
 @pytest.mark.parametrize(
     "bus_location", ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow])], indirect=True
 )
 async def test_each_record_counts_once_after_crashes_and_a_redrive(
-    bus_location: buses.BusLocation, names: naming.Names, is_large: bool, monkeypatch: pytest.MonkeyPatch
+    bus_location: buses.BusLocation,
+    names: naming.Names,
+    is_large: bool,
+    rejections: int,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The records have no ids. After their letters, one would succeed, and another one would fail again."""
     failing = {"3", "5"}
@@ -43,11 +47,14 @@ async def test_each_record_counts_once_after_crashes_and_a_redrive(
 
     async def commit_until_letter(self: _FaultyConsumer, **arguments: Any) -> None:
         """Crashes as soon as Kafka would have a dead letter."""
-        nonlocal crashes_left
+        nonlocal crashes_left, rejections
         topics = {record.topic for record in arguments["records"]}
         assert not (arguments.get("atomic") and bus_location.is_kafka and names("out") in topics)
         if not (crashes_left and count.dead_letter_topic in topics):
             return await self._consumer.commit(**arguments)
+        if rejections:
+            rejections -= 1
+            raise RecordTooLargeError("this broker does not know the topic's new limit yet")
         await self._consumer.commit(**(arguments if arguments.get("atomic") else {"records": arguments["records"]}))
         crashes_left -= 1
         if any((record.topic, record.key) == (count.dead_letter_topic, b"3") for record in arguments["records"]):
