@@ -709,7 +709,9 @@ def may_repeat_outputs(program: Program, bus: str) -> bool:
     """Whether a fault of the program can store the outputs of one call twice."""
     if program.delivery == "exactly-once":
         return False
-    is_interrupted = bus != EMBEDDED and program.faults.rebalance > 0
+    # On Kafka, outputs do not wait for the checkpoint that has their offsets.
+    interruptions = (program.faults.rebalance, program.faults.crash_before_commit, program.faults.crash_after_commit)
+    is_interrupted = bus != EMBEDDED and any(interruptions)
     return is_interrupted or program.faults.crash_after_outputs > 0 or program.faults.commit_timeout > 0
 
 
