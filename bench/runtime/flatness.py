@@ -129,8 +129,8 @@ class _Table:
             for start in range(0, self._keys, ROWS):
                 rows: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
                 for number in range(start, min(start + ROWS, self._keys)):
-                    sensor = load.reading(number, self._keys).sensor
-                    rows.setdefault(("sums", number % load.PARTITIONS), {})[sensor.encode()] = ROW
+                    event, partition = load.place_reading(number, self._keys)
+                    rows.setdefault(("sums", partition), {})[event.sensor.encode()] = ROW
                 await consumer.commit(state=rows, offsets=dict.fromkeys(owned, 0))
 
     async def run(self) -> sides.Run:

@@ -108,12 +108,20 @@ def balanced_reading(number: int) -> Reading:
     return msgspec.structs.replace(reading(number), sensor=list_balanced_sensors()[number % KEYS])
 
 
+def place_reading(number: int, keys: int, partitions: int = PARTITIONS) -> tuple[Reading, int]:
+    """Returns a reading and its partition. A function with state needs each event in the partition of its key."""
+    if keys == KEYS:
+        return balanced_reading(number), number % keys % partitions
+    event = reading(number, keys)
+    return event, select_partition(event.sensor.encode(), partitions)
+
+
 def records(
     topic: str, numbers: range, *, keys: int = KEYS, partitions: int = PARTITIONS, plain_json: bool = False
 ) -> list[NewRecord]:
     """Readings as records with all headers, or as JSON with none.
 
-    A key is always in one partition, and partitions are equally full.
+    A key is always in one partition. With the usual number of keys, partitions are equally full.
     """
     now_ms = time.time_ns() // 1_000_000
     new_records = []
@@ -133,15 +141,15 @@ def records(
             causation_id=f"{number // 2:032x}",
             traceparent=f"00-{number:032x}-{number:016x}-01",
         )
-        # A function that skips duplicates needs each event with an id in the partition of its key.
-        message = cloudevents.encode(balanced_reading(number) if keys == KEYS else reading(number, keys), attributes)
+        event, partition = place_reading(number, keys, partitions)
+        message = cloudevents.encode(event, attributes)
         new_records.append(
             NewRecord(
                 topic=topic,
                 value=message.value,
                 key=message.key,
                 headers=message.headers,
-                partition=number % keys % partitions,
+                partition=partition,
             )
         )
     return new_records

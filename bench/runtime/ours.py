@@ -15,7 +15,7 @@ import uvloop
 from bench.runtime.job import GROUP, Job, read_job
 from bench.runtime.load import REGISTRY, Reading, SecondReading, Transformed, output_topic, reading, set_topics
 from bench.runtime.tally import OrderedTally, Tally, burn, print_report
-from sixfold import Batch, BatchContext, Context, Publisher, event_type, function
+from sixfold import App, Batch, BatchContext, Context, Publisher, event_type, function
 from sixfold.bus import Bus, open_bus
 from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
@@ -220,7 +220,8 @@ async def run(bus: Bus, job: Job, functions: Sequence[AnyFunction]) -> None:
     """Run `functions` until killed."""
     process = Process(name="bench", data_dir=Path(job.data_dir), registry=REGISTRY, bus=bus, member=job.member)
     process.replace = lambda reason: process.stopping.set()  # as under a supervisor: attempts are written down
-    await lifecycle.run_functions(process, functions, stopping=process.stopping)
+    app = App(job.group, functions)  # otherwise the function would seem to be that of the last round, renamed
+    await lifecycle.run_functions(process, app.functions, stopping=process.stopping)
 
 
 async def publish(bus: Bus, job: Job) -> None:
