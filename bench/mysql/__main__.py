@@ -61,7 +61,7 @@ def select_keys(patterns: Sequence[str], bus: str) -> tuple[str, ...]:
         if not keys:
             raise ValueError(
                 f"expected one of {', '.join(PARTS)}, or a key or pattern such as commits_*_vs_galera (with slow_ "
-                f"only on the embedded bus); found {pattern}. docs/benchmarks.md explains the keys"
+                f"only on the embedded bus); found {pattern}. bench/README.md explains the keys"
             )
         selected += keys
     return tuple(selected)

@@ -1,1 +1,1 @@
-"""The function runtime beside its Python peers on one real Kafka: `python -m bench.runtime`. See docs/benchmarks.md."""
+"""The function runtime beside its Python peers on one real Kafka: `python -m bench.runtime`. See bench/README.md."""
