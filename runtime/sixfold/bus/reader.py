@@ -145,8 +145,8 @@ async def read_to_end(
                 for partition, position in remaining.items()
             )
             raise BusUnavailableError(
-                f"no records received for {stalled_s:g} s, end offset not reached ({positions_text}); check the "
-                "brokers and their quota `consumer_byte_rate`, then try again"
+                f"no records received for {stalled_s:g} s, end offset not reached ({positions_text}); look for "
+                "an open transaction, check the brokers and their quota `consumer_byte_rate`, then try again"
             )
         for records in (await consumer.fetch(records_max=records_max, wait_s=FETCH_WAIT_S)).values():
             yield records
@@ -182,11 +182,18 @@ def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> Asy
     return read_records(bus, {partition: start} if start < end else {}, {partition: end})
 
 
-async def read_topic(bus: Bus, topic: str) -> AsyncGenerator[list[Record]]:
-    """Yields all records of `topic`, as `read_to_end` does. Raises UnknownTopicError."""
+async def read_topic(bus: Bus, topic: str, *, waits_for_transactions: bool = False) -> AsyncGenerator[list[Record]]:
+    """Yields all records of `topic`, as `read_to_end` does. Raises UnknownTopicError.
+
+    Without `waits_for_transactions`, it stops at an open one. Kafka ends one shortly after it has confirmed its commit.
+    """
     partitions = await list_partitions(bus, topic)
     async with bus.assign(partitions, start=EARLIEST) as consumer:
-        async for page in read_to_end(consumer, await end_offsets(bus, partitions)):
+        if waits_for_transactions:
+            ends = {partition: written.end for partition, written in (await bus.written_offsets(partitions)).items()}
+        else:
+            ends = await end_offsets(bus, partitions)
+        async for page in read_to_end(consumer, ends):
             yield page
 
 

@@ -373,7 +373,8 @@ class Harness:
     async def _read_dead_letter_ends(self) -> dict[str, int]:
         """Returns the end offsets of the functions' dead-letter topics. Workers write only to partition 0."""
         topics = {function.dead_letter_topic for function in self._functions} & set(await self.bus.topics())
-        return {topic: (await self.bus.offsets(TopicPartition(topic, 0))).end for topic in sorted(topics)}
+        ranges = await self.bus.written_offsets([TopicPartition(topic, 0) for topic in sorted(topics)])
+        return {partition.topic: written.end for partition, written in ranges.items()}
 
     async def _read_unexpected_dead_letters(self) -> list[DeadLetter]:
         letters: list[DeadLetter] = []
@@ -654,7 +655,8 @@ class Harness:
                 f"topic {topic!r} does not exist: no function of this harness declares it; add its event type "
                 "to emits= of a function or to Harness(events=[…])"
             )
-        records = [record async for page in reader.read_topic(self.bus, topic) for record in page]
+        pages = reader.read_topic(self.bus, topic, waits_for_transactions=True)
+        records = [record async for page in pages for record in page]
         return sorted(records, key=lambda record: record.partition)
 
     def worker(self, function: AnyFunction) -> Worker:

@@ -132,6 +132,7 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
             sixfold.run_ok(*bus, "resume", "count")
             assert "total 3" not in read_until(process, "total 1") + read_until(process, "total 2")
             eventually_sync(lambda: sixfold.run_ok(*bus, *app, "dlq", "list", "--json").strip(), "it has failed again")
-            assert sixfold.json(*bus, *app, "dlq", "redrive", "count", "--all")["redriven"] == [1]
+            redriven = sixfold.json(*bus, *app, "dlq", "redrive", "count", "--all")["redriven"]
+            assert redriven == [2], "the marker of the first letter's transaction has the offset 1"
         finally:
             sixfold.kill()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from typing import Any
 
 import pytest
+from aiokafka import AIOKafkaProducer
 from tests.support import buses, naming
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, wait_until_equal
@@ -105,3 +107,28 @@ async def test_two_letters_of_one_record_are_redriven_as_one(numbers: set[int] |
         await eventually(lambda: handled, "the worker has found its retry topic")
         await harness.until_idle()
     assert (result.sent, waiting, handled) == (([0, 1, 2], [], [0, 1]) if numbers is None else ([0, 2], [1], [0]))
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+@pytest.mark.integrity
+async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, names: naming.Names) -> None:
+    """A killed worker leaves one. A rewind or a redrive would otherwise decide without the letters of other workers."""
+    mail = dead_letters.create_placeholder(names("mail"), (names("in"),), None)
+    async with (
+        Harness(mail, bus=f"kafka://{kafka_bootstrap}", topics=[TopicSpec(name=names("in"))]) as harness,
+        AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("killed")) as killed,
+    ):
+        bus = harness.bus
+        await killed.begin_transaction()
+        await killed.send_and_wait(mail.dead_letter_topic, b"aborted")
+        await bus.publish([dead_letters.to_dead_letter(mail, Record("in", 0, 7, 5, None, b"{}", ()), 1, ValueError())])
+        async with dead_letters.DeadLetters(bus, mail) as letters:
+            summary = dead_letters.Summary()
+            await letters.update_summary(summary)
+            assert summary.next_offset == 0, "monitoring does not wait"
+            has_waiting = asyncio.create_task(letters.has_waiting())
+            found = asyncio.create_task(harness.dead_letters(mail))
+            await asyncio.wait([has_waiting, found], timeout=0.5)
+            await killed.abort_transaction()
+            assert (await has_waiting, len(await found)) == (True, 1)

@@ -570,7 +570,7 @@ class DeadLetters:
             summary.next_offset = await self._handled.find_first_unhandled(self._tp)
             summary.groups = ErrorGroups()
             summary.version = version
-        async with contextlib.aclosing(self._read(summary.next_offset)) as letters:
+        async with contextlib.aclosing(self._read(summary.next_offset, end)) as letters:
             async for listed in letters:
                 summary.next_offset = listed.number + 1
                 if self._is_own(listed) and not self.is_handled(listed.mark):
@@ -591,10 +591,12 @@ class DeadLetters:
         async with contextlib.aclosing(self.iter_letters()) as waiting:
             return await anext(waiting, None) is not None
 
-    async def _read(self, first: int) -> AsyncGenerator[ListedDeadLetter]:
-        """Yields all letters of the topic from the offset `first` on."""
-        start, end = await self._bus.offsets(self._tp)
-        async with contextlib.aclosing(reader.read_range(self._bus, self._tp, max(start, first), end)) as records:
+    async def _read(self, first: int, end: int | None = None) -> AsyncGenerator[ListedDeadLetter]:
+        """Yields the letters from the offset `first` on. Without `end`, it waits for transactions that hide later ones."""
+        written = (await self._bus.written_offsets([self._tp]))[self._tp]
+        start = max(written.start, first)
+        end = written.end if end is None else end
+        async with contextlib.aclosing(reader.read_range(self._bus, self._tp, start, end)) as records:
             async for record in records:
                 yield ListedDeadLetter(record.offset, parse_dead_letter(record), Mark.from_record(record))
 
