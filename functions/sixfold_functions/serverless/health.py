@@ -84,7 +84,7 @@ async def count_dead_letters(process: Process, function: AnyFunction) -> int:
     count = 0
     async with (
         DeadLetters(process.require_bus(), function, clock=process.clock) as letters,
-        contextlib.aclosing(letters.iter_letters()) as waiting,
+        contextlib.aclosing(letters.iter_letters(is_complete=False)) as waiting,
     ):
         while count < LETTERS_MAX and await anext(waiting, None) is not None:
             count += 1

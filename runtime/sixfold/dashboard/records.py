@@ -183,7 +183,10 @@ class DeadLetterStore:
     async def list_pending(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
         """Returns the oldest dead letters that were not handled."""
         pending_letters = []
-        async with self.open(function) as letters, contextlib.aclosing(letters.iter_letters()) as waiting:
+        async with (
+            self.open(function) as letters,
+            contextlib.aclosing(letters.iter_letters(is_complete=False)) as waiting,
+        ):
             async for listed in waiting:
                 pending_letters.append(listed)
                 if len(pending_letters) == LETTERS_MAX:

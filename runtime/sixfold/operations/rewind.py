@@ -574,9 +574,9 @@ def _list_replay_warnings(
     warnings = [
         "The handler's side effects happen again, and events that fail again become new dead letters.",
         (
-            f"Dead letters in {function.dead_letter_topic} are discarded if their events are read again at the same "
-            "offsets. Others stay, such as those of a mirror or of the function's own events. If the replay repeats "
-            f"them, discard them with `sixfold dlq delete {function.name}`."
+            f"Dead letters in {function.dead_letter_topic} are discarded now if their events will be read again at the "
+            "same offsets. Others stay, such as those of a mirror or of the function's own events. If the replay repeats "
+            f"them, discard them by their numbers with `sixfold dlq delete {function.name}`."
         ),
     ]
     if outputs:

@@ -15,6 +15,7 @@ from tests.support.waiting import eventually, wait_until_equal
 from sixfold import Context, PermanentError, TableSpec, function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import Record, RecordTooLargeError
+from sixfold.concurrency import waits
 from sixfold.testing import LIMITS, Faults, Harness
 from sixfold.testing.faults import InjectedCrashError, _FaultyConsumer
 from sixfold.worker.failures import dead_letters
@@ -129,6 +130,6 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
             assert summary.next_offset == 0, "monitoring does not wait"
             has_waiting = asyncio.create_task(letters.has_waiting())
             found = asyncio.create_task(harness.dead_letters(mail))
-            await asyncio.wait([has_waiting, found], timeout=0.5)
+            await eventually(lambda: any("transaction" in wait.activity for wait in waits.list_current()), "it waits")
             await killed.abort_transaction()
             assert (await has_waiting, len(await found)) == (True, 1)

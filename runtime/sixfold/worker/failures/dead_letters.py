@@ -34,6 +34,7 @@ from sixfold.bus import binding, offset_metadata, reader, validation
 from sixfold.bus.base import (
     Bus,
     BusRejectedError,
+    BusUnavailableError,
     Header,
     NewRecord,
     Record,
@@ -415,6 +416,8 @@ DROP_CHUNK = 500
 """Dead letters per transaction of `drop`."""
 CHUNK_S = 0.1
 """Duration of one chunk of a rate-limited redrive."""
+TRANSACTION_WAIT_S = 60.0
+"""A worker's transaction times out after 30 s, and a broker looks for such ones every 10 s."""
 
 
 @dataclass(frozen=True)
@@ -547,15 +550,18 @@ class DeadLetters:
     async def __aexit__(self, *details: object) -> None:
         pass
 
-    async def iter_letters(self, *, handled: bool = False) -> AsyncGenerator[ListedDeadLetter]:
+    async def iter_letters(
+        self, *, handled: bool = False, is_complete: bool = True
+    ) -> AsyncGenerator[ListedDeadLetter]:
         """Yields the function's dead letters that were not yet redriven or discarded, oldest first.
 
         If `handled` is true, yields all of them. Those of other functions that use the same topic are left out.
+        An open transaction hides the letters after it, so it waits for that. Monitoring can turn off `is_complete`.
         """
         if not self._exists:
             return
         first = 0 if handled else await self._handled.find_first_unhandled(self._tp)
-        async with contextlib.aclosing(self._read(first)) as letters:
+        async with contextlib.aclosing(self._read(first, is_complete=is_complete)) as letters:
             async for listed in letters:
                 if self._is_own(listed) and (handled or not self.is_handled(listed.mark)):
                     yield listed
@@ -570,7 +576,7 @@ class DeadLetters:
             summary.next_offset = await self._handled.find_first_unhandled(self._tp)
             summary.groups = ErrorGroups()
             summary.version = version
-        async with contextlib.aclosing(self._read(summary.next_offset, end)) as letters:
+        async with contextlib.aclosing(self._read(summary.next_offset, is_complete=False)) as letters:
             async for listed in letters:
                 summary.next_offset = listed.number + 1
                 if self._is_own(listed) and not self.is_handled(listed.mark):
@@ -580,7 +586,7 @@ class DeadLetters:
         """Returns the function's dead letter `number`; None if it does not exist or was handled."""
         if not self._exists:
             return None
-        async with contextlib.aclosing(self._read(number)) as letters:
+        async with contextlib.aclosing(self._read(number, is_complete=False)) as letters:
             listed = await anext(letters, None)
         if listed is None or listed.number != number or not self._is_own(listed) or self.is_handled(listed.mark):
             return None
@@ -591,14 +597,29 @@ class DeadLetters:
         async with contextlib.aclosing(self.iter_letters()) as waiting:
             return await anext(waiting, None) is not None
 
-    async def _read(self, first: int, end: int | None = None) -> AsyncGenerator[ListedDeadLetter]:
-        """Yields the letters from the offset `first` on. Without `end`, it waits for transactions that hide later ones."""
-        written = (await self._bus.written_offsets([self._tp]))[self._tp]
-        start = max(written.start, first)
-        end = written.end if end is None else end
-        async with contextlib.aclosing(reader.read_range(self._bus, self._tp, start, end)) as records:
+    async def _read(self, first: int, *, is_complete: bool = True) -> AsyncGenerator[ListedDeadLetter]:
+        """Yields the letters of the topic from the offset `first` on. See `iter_letters` for `is_complete`."""
+        if is_complete:
+            await self._wait_for_transactions()
+        start, end = await self._bus.offsets(self._tp)
+        async with contextlib.aclosing(reader.read_range(self._bus, self._tp, max(start, first), end)) as records:
             async for record in records:
                 yield ListedDeadLetter(record.offset, parse_dead_letter(record), Mark.from_record(record))
+
+    async def _wait_for_transactions(self) -> None:
+        """Waits until all letters that are stored now can be read. Raises BusUnavailableError if that takes too long."""
+        topic = self._tp.topic
+        written = (await self._bus.written_offsets([self._tp]))[self._tp]
+
+        async def is_readable() -> bool:
+            return (await self._bus.offsets(self._tp)).end >= written.end
+
+        with waits.Wait(f"waiting for a transaction in {topic}", "Kafka aborts that of a killed worker within 40 s"):
+            if not await waits.poll(self._clock, is_readable, TRANSACTION_WAIT_S):
+                raise BusUnavailableError(
+                    f"expected to read all of {topic}, found a transaction that is still open after "
+                    f"{TRANSACTION_WAIT_S:g} s; if its worker was killed, start the function, and try again"
+                )
 
     def _is_own(self, listed: ListedDeadLetter) -> bool:
         return listed.letter.function in ("", self._function.name)
@@ -673,10 +694,7 @@ class DeadLetters:
         name = self._function.name
 
         async def is_finished() -> bool:
-            if any((await self._bus.lag(name, [self._function.retry_topic])).values()):
-                return False
-            written = (await self._bus.written_offsets([self._tp]))[self._tp]
-            return (await self._bus.offsets(self._tp)).end >= written.end  # a transaction can still hide letters
+            return not any((await self._bus.lag(name, [self._function.retry_topic])).values())
 
         if not result.sent:
             return []
