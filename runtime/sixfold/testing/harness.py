@@ -373,8 +373,8 @@ class Harness:
     async def _read_dead_letter_ends(self) -> dict[str, int]:
         """Returns the end offsets of the functions' dead-letter topics. Workers write only to partition 0."""
         topics = {function.dead_letter_topic for function in self._functions} & set(await self.bus.topics())
-        ranges = await self.bus.written_offsets([TopicPartition(topic, 0) for topic in sorted(topics)])
-        return {partition.topic: written.end for partition, written in ranges.items()}
+        partitions = [TopicPartition(topic, 0) for topic in sorted(topics)]
+        return {tp.topic: (await self.bus.written_offsets([tp]))[tp].end for tp in partitions}
 
     async def _read_unexpected_dead_letters(self) -> list[DeadLetter]:
         letters: list[DeadLetter] = []
