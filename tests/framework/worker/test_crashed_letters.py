@@ -129,7 +129,7 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
             await letters.update_summary(summary)
             assert summary.next_offset == 0, "monitoring does not wait"
             has_waiting = asyncio.create_task(letters.has_waiting())
-            found = asyncio.create_task(harness.dead_letters(mail))
+            harness_letters = asyncio.create_task(harness.dead_letters(mail))
             await eventually(lambda: any("transaction" in wait.activity for wait in waits.list_current()), "it waits")
             await killed.abort_transaction()
-            assert (await has_waiting, len(await found)) == (True, 1)
+            assert (await has_waiting, len(await harness_letters)) == (True, 1)
