@@ -9,14 +9,16 @@ import socket
 import subprocess
 import tempfile
 import urllib.parse
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from aiokafka.admin import AIOKafkaAdminClient
+from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.protocol.admin import DeleteGroupsRequest
+from aiokafka.protocol.metadata import MetadataRequest
 from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
+from tests.support.waiting import eventually
 
 from sixfold.bus.kafka.client import aiokafka_internals
 from sixfold.testing.containers import KAFKA_IMAGE, KafkaContainer
@@ -190,6 +192,35 @@ async def administrator(url: str = "", **options: Any) -> AsyncIterator[AIOKafka
         yield admin
     finally:
         await admin.close()
+
+
+async def create_topics(admin: AIOKafkaAdminClient, topics: Sequence[NewTopic]) -> None:
+    """Returns when each broker lists the topics. The controller responds earlier, by seconds on a busy machine."""
+    await admin.create_topics(list(topics))
+    names = {topic.name for topic in topics}
+
+    async def is_listed() -> bool:
+        return all(names <= listed for listed in await _list_topics_by_broker(admin))
+
+    await eventually(is_listed, f"each broker lists {sorted(names)}", every_s=0.1)
+
+
+async def delete_topics(admin: AIOKafkaAdminClient, names: Sequence[str]) -> None:
+    """Returns when no broker lists the topics."""
+    await admin.delete_topics(list(names))
+
+    async def is_gone() -> bool:
+        return all(listed.isdisjoint(names) for listed in await _list_topics_by_broker(admin))
+
+    await eventually(is_gone, f"no broker lists {sorted(names)}", every_s=0.1)
+
+
+async def _list_topics_by_broker(admin: AIOKafkaAdminClient) -> list[set[str]]:
+    listings = []
+    for broker in (await admin.describe_cluster())["brokers"]:
+        response = await aiokafka_internals.send_request(admin, MetadataRequest(None), broker["node_id"])
+        listings.append({topic["topic"] for topic in response.to_object()["topics"]})
+    return listings
 
 
 async def configure(url: str, topic: str, entries: Mapping[str, str]) -> None:

@@ -92,7 +92,7 @@ async def run_counting(
 
 async def create_topics(client_options: Mapping[str, Any], topic: str) -> None:
     async with brokers.administrator(**client_options) as admin:
-        await admin.create_topics([NewTopic(name, 1, 1) for name in (topic, f"{topic}.paid")])
+        await brokers.create_topics(admin, [NewTopic(name, 1, 1) for name in (topic, f"{topic}.paid")])
 
 
 async def pay(client_options: Mapping[str, Any], topic: str, count: int = 1) -> None:

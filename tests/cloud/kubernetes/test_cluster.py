@@ -40,7 +40,7 @@ async def test_pods_of_both_nodes_reach_kafka_until_their_node_is_lost(cluster: 
     base = cluster.images.sixfold_image()
     image = cluster.images.derive(base, f"{namespace}:1", {"app.py": HEARTBEATS}, {"BOOTSTRAP": bootstrap})
     async with brokers.administrator(cluster.bus_url) as admin:
-        await admin.create_topics([NewTopic(f"{namespace}.{node}", 1, 1) for node in NODES])
+        await brokers.create_topics(admin, [NewTopic(f"{namespace}.{node}", 1, 1) for node in NODES])
     for node in NODES:
         create_pod(cluster, namespace, node, image, "python", "app.py", f"{namespace}.{node}")
 

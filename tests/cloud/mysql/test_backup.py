@@ -7,8 +7,11 @@ import contextlib
 import json
 import re
 import shutil
+import signal
 import ssl
-from collections.abc import Callable, Iterator
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +30,6 @@ from sixfold.catalog import load_catalog
 from sixfold.files import private_files
 from sixfold.machine import clock, times
 from sixfold.process import Process
-from sixfold.supervisor import control
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.shared.programs import debian
@@ -197,17 +199,24 @@ def test_withdrawn_access_stays_withdrawn_in_a_restore_of_a_deleted_database(six
         assert past.run("SELECT n FROM v") == [(7,)]
 
 
+KILLED_COMMAND = """
+import signal, sys
+from unittest import mock
+from sixfold.cli.main import main
+
+with mock.patch(sys.argv[1], lambda *_: signal.raise_signal(signal.SIGKILL)):
+    main(sys.argv[2:])
+"""
+"""Runs a command that is killed when it calls the function in the first argument. A poll could miss that moment."""
+
+
 @pytest.mark.integrity
 def test_a_restored_database_takes_its_sources_place_also_if_the_command_is_killed(sixfold: Sixfold) -> None:
-    def kill_replacement(when: Callable[[], object]) -> None:
-        with sixfold.start("mysql", "replace", "web", "--with", "past") as running:
-            eventually_sync(when, "the command has come that far")
-            running.kill()
-
-    def has_process(prefix: str) -> bool:
-        # `sixfold status` also checks the database, which takes longer than its endpoint is away.
-        status = asyncio.run(control.send_request(sixfold.data_dir, "status"))
-        return any(process.name.startswith(prefix) for process in status.processes)
+    def kill_replacement(step: str) -> None:
+        arguments = ["--data-dir", str(sixfold.data_dir), "mysql", "replace", "web", "--with", "past"]
+        command = [sys.executable, "-c", KILLED_COMMAND, f"sixfold_functions.mysql.{step}", *arguments]
+        result = subprocess.run(command, env=sixfold.environment, capture_output=True, text=True, check=False)
+        assert result.returncode == -signal.SIGKILL, result.stderr
 
     web = databases.up(sixfold, "web")
     web.run(
@@ -227,8 +236,8 @@ def test_a_restored_database_takes_its_sources_place_also_if_the_command_is_kill
     tls = ssl.create_default_context(cafile=web.access["ca_file"])
 
     with databases.writing(web.connect, "later", acknowledged := list[int](), pause_s=0.05):
-        kill_replacement(lambda: not has_process("mysql.endpoint.web"))
-        kill_replacement(lambda: has_process("mysql.endpoint.web"))
+        kill_replacement("topics.define_all")  # both databases are stopped, and have their old definitions
+        kill_replacement("instances.delete_data")  # the restored data runs under the source's name
         result = sixfold.json("mysql", "replace", "web", "--with", "past")
     assert (result["dsn"], result["kept"]) == (web.access["dsn"], "web-old")
     assert result["changed_users"] == {"leaver": "deleted", "newcomer": "created"}

@@ -292,7 +292,7 @@ async def test_a_lambda_handler_learns_the_brokers_and_that_they_stamp_a_topic(
     topic = names("stamped")
     async with brokers.administrator(kafka.url) as admin:
         config = {"message.timestamp.type": "LogAppendTime"}
-        await admin.create_topics([NewTopic(topic, 1, 1, topic_configs=config)])
+        await brokers.create_topics(admin, [NewTopic(topic, 1, 1, topic_configs=config)])
     await kafka.publish([NewRecord(topic=topic, value=b"", timestamp_ms=7)])
     handler = lambda_function(lambda_handlers.report_arguments, topics=[topic], name=names("group"))
     async with working(kafka, tmp_path, handler, events=[]):

@@ -59,7 +59,8 @@ async def move_offset(payments: Payments, offset: int, *, keeps_metadata: bool) 
 
 async def delete_topics(payments: Payments) -> None:
     async with brokers.administrator(payments.url) as admin:
-        await admin.delete_topics([name for name in await admin.list_topics() if name.startswith(payments.name)])
+        names = [name for name in await admin.list_topics() if name.startswith(payments.name)]
+        await brokers.delete_topics(admin, names)
 
 
 @pytest.mark.slow
@@ -552,7 +553,7 @@ async def test_no_event_is_skipped_after_an_unclean_election(java: None, tmp_pat
         payments = Payments(f"kafka://{bootstrap}", tmp_path, tables=TableSpec("totals", shared=True))
         settings = {"min.insync.replicas": "1", "unclean.leader.election.enable": "true"}
         async with brokers.administrator(payments.url) as admin:
-            await admin.create_topics([NewTopic(payments.partition.topic, -1, -1, {0: [1, 2]}, settings)])
+            await brokers.create_topics(admin, [NewTopic(payments.partition.topic, -1, -1, {0: [1, 2]}, settings)])
         await payments.publish(range(1000))
         async with payments.running():
             await payments.wait_for_commit(1000)

@@ -72,8 +72,7 @@ async def test_a_topic_with_a_small_limit_takes_records_of_nearly_that_size(
 ) -> None:
     topic = names("t")
     async with brokers.administrator(cluster.url) as admin:
-        await admin.create_topics([NewTopic(topic, 1, 1, topic_configs={"max.message.bytes": str(limit)})])
-    await waiting.eventually(lambda: kafka.topics([topic]), "the broker knows the topic")
+        await brokers.create_topics(admin, [NewTopic(topic, 1, 1, topic_configs={"max.message.bytes": str(limit)})])
     size = (await kafka.topics([topic]))[topic].record_bytes_max
     assert size > 0.95 * limit - 300
     assert topic_config.compute_batch_bytes_max(size) <= limit < topic_config.compute_batch_bytes_max(size + 1)

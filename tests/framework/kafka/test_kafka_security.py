@@ -306,11 +306,17 @@ async def make_topics(broker: secured.SecuredBroker, partitions: int = 1) -> Non
     names = ["acl.asked", "acl.answered", "acl-answer.dlq", "elsewhere", *framework]
     tables = ("times", "sixfold-seen")
     async with brokers.administrator(**broker.admin) as client:
-        await client.create_topics([NewTopic(name, partitions if name == "acl.asked" else 1, 1) for name in names])
+        await brokers.create_topics(
+            client, [NewTopic(name, partitions if name == "acl.asked" else 1, 1) for name in names]
+        )
         compacted = {"cleanup.policy": "compact"}
-        await client.create_topics([NewTopic("acl-answer.sixfold-partitioners", 1, 1, topic_configs=compacted)])
+        await brokers.create_topics(
+            client, [NewTopic("acl-answer.sixfold-partitioners", 1, 1, topic_configs=compacted)]
+        )
         state_topics = [topics.SCHEMAS.name, *(f"acl-answer.{table}.changelog" for table in tables)]
-        await client.create_topics([NewTopic(name, partitions, 1, topic_configs=compacted) for name in state_topics])
+        await brokers.create_topics(
+            client, [NewTopic(name, partitions, 1, topic_configs=compacted) for name in state_topics]
+        )
 
 
 async def publish_request(broker: secured.SecuredBroker, name: str, value: bytes | None = None) -> None:

@@ -79,7 +79,7 @@ class Application:
         self.create(self.pay, {})
 
     def create(self, topic: str, settings: dict[str, str]) -> None:
-        self.administer(lambda admin: admin.create_topics([NewTopic(topic, 1, 1, topic_configs=settings)]))
+        self.administer(lambda admin: brokers.create_topics(admin, [NewTopic(topic, 1, 1, topic_configs=settings)]))
 
     def administer(self, request: Any) -> Any:
         async def send() -> Any:
@@ -233,8 +233,7 @@ async def test_a_replica_misses_no_deletion_if_tombstones_expire_early(
     await kafka.publish([NewRecord(source.topic, b"") for _ in range(5_000)])
     async with brokers.administrator(kafka.url) as admin:
         settings = {**COMPACT_OFTEN, "delete.retention.ms": "100"}
-        await admin.create_topics([NewTopic(log.topic, 1, 1, topic_configs=settings)])
-    await waiting.eventually(lambda: kafka.count_partitions([log.topic]), "the changelog exists")
+        await brokers.create_topics(admin, [NewTopic(log.topic, 1, 1, topic_configs=settings)])
     # The tests' own bus expects that tombstones expire early.
     async with kafka.assign([source], group=group) as owner, open_bus(kafka.url, data_dir=tmp_path / "reader") as bus:
 
@@ -265,7 +264,7 @@ async def test_compaction_leaves_the_start_at_zero_in_rebuilt_and_restarted_repl
     with brokers.local_directory(3) as (bootstrap, directory):
         async with brokers.administrator(bootstrap) as admin:
             settings = {**COMPACT_OFTEN, "min.insync.replicas": "1"}
-            await admin.create_topics([NewTopic(log.topic, -1, -1, {0: [1, 2]}, settings)])
+            await brokers.create_topics(admin, [NewTopic(log.topic, -1, -1, {0: [1, 2]}, settings)])
         async with open_bus(f"kafka://{bootstrap}", data_dir=tmp_path) as bus:
 
             async def is_compacted() -> bool:

@@ -89,7 +89,7 @@ async def topic(kafka_bootstrap: str, names: naming.Names) -> AsyncIterator[str]
     """A compacted topic with one record. It rejects records without a key."""
     name = names("orders")
     async with brokers.administrator(f"kafka://{kafka_bootstrap}") as admin:
-        await admin.create_topics([NewTopic(name, 1, 1, topic_configs={"cleanup.policy": "compact"})])
+        await brokers.create_topics(admin, [NewTopic(name, 1, 1, topic_configs={"cleanup.policy": "compact"})])
         async with AIOKafkaProducer(bootstrap_servers=kafka_bootstrap) as client:
             await client.send_and_wait(name, b"1", key=b"a")
         yield name
