@@ -53,6 +53,8 @@ FETCH_WAIT_S = 0.1
 FOLLOW_WAIT_S = 5.0
 STALL_TIMEOUT_S = 30.0
 """How long reading may make no progress: enough for another broker to take over (`KafkaSettings.failover_s`)."""
+TRANSACTION_WAIT_S = 60.0
+"""The same behind a killed worker's transaction. It times out after 30 s, and a broker looks for such ones every 10 s."""
 OUTAGE_TIMEOUT_S = 300.0
 OUTAGE_RETRY_S = 1.0
 SAMPLED_PARTITIONS_MAX = 8
@@ -82,10 +84,16 @@ async def retry_during_outage[T](clock: clocks.Clock, read: Callable[[], Awaitab
 
 
 async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-    """The current end offsets of partitions."""
+    """The offsets up to which partitions can be read now. An open transaction hides all later records."""
     requested = list(partitions)
     ranges = await asyncio.gather(*(bus.offsets(partition) for partition in requested))
     return {partition: offsets.end for partition, offsets in zip(requested, ranges, strict=True)}
+
+
+async def written_end_offsets(bus: Bus, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int]:
+    """The offsets after the last stored records. Reading up to them waits for open transactions, and misses nothing."""
+    ranges = await bus.written_offsets(partitions) if partitions else {}
+    return {partition: offsets.end for partition, offsets in ranges.items()}
 
 
 async def read_sizes(bus: Bus, partition_counts: Mapping[str, int]) -> dict[str, int]:
@@ -177,23 +185,26 @@ async def read_records(
                 yield record
 
 
+async def read_written(bus: Bus, starts: Mapping[TopicPartition, int]) -> AsyncGenerator[Record]:
+    """Yields all stored records from `starts` on. It waits for an open transaction, which hides those after it."""
+    ends = await written_end_offsets(bus, list(starts))
+    async with contextlib.aclosing(read_pages(bus, starts, ends, stalled_s=TRANSACTION_WAIT_S)) as pages:
+        async for page in pages:
+            for record in page:
+                yield record
+
+
 def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record]:
     """Yields the records of `partition` from the offset `start` to `end`. As in `read_to_end`, later ones may follow."""
     return read_records(bus, {partition: start} if start < end else {}, {partition: end})
 
 
-async def read_topic(bus: Bus, topic: str, *, waits_for_transactions: bool = False) -> AsyncGenerator[list[Record]]:
-    """Yields all records of `topic`, as `read_to_end` does. Raises UnknownTopicError.
-
-    Without `waits_for_transactions`, it stops at an open one. Kafka ends one shortly after it has confirmed its commit.
-    """
+async def read_topic(bus: Bus, topic: str) -> AsyncGenerator[list[Record]]:
+    """Yields all records of `topic`, as `read_to_end` does. Waits for open transactions. Raises UnknownTopicError."""
     partitions = await list_partitions(bus, topic)
     async with bus.assign(partitions, start=EARLIEST) as consumer:
-        if waits_for_transactions:
-            ends = {partition: written.end for partition, written in (await bus.written_offsets(partitions)).items()}
-        else:
-            ends = await end_offsets(bus, partitions)
-        async for page in read_to_end(consumer, ends):
+        ends = await written_end_offsets(bus, partitions)
+        async for page in read_to_end(consumer, ends, stalled_s=TRANSACTION_WAIT_S):
             yield page
 
 

@@ -162,6 +162,8 @@ class Client:
 
         `value_type` selects the decoding of a topic, as the annotation of a handler does. A deletion is None, or
         for a class of rows a `Tombstone`. Raises UnknownTopicError, DecodeError, and UsageError beyond 256 MiB.
+        On Kafka, an open transaction hides the records after it. The call waits for its end, and raises
+        BusUnavailableError after 60 seconds.
         """
         values = await topic_reader.read_values(self._bus, self._registry, self._schemas, source, value_type)
         if self._encryptor is None:

@@ -225,7 +225,7 @@ class _Steps:
             )
         async with DeadLetters(self._bus, function) as letters:
             has_failures = await letters.has_waiting()
-        retry_ends = await reader.end_offsets(
+        retry_ends = await reader.written_end_offsets(
             self._bus, await declaration_check.list_partitions(self._bus, function.retry_topic)
         )
         for partition, end in retry_ends.items():

@@ -655,8 +655,7 @@ class Harness:
                 f"topic {topic!r} does not exist: no function of this harness declares it; add its event type "
                 "to emits= of a function or to Harness(events=[…])"
             )
-        pages = reader.read_topic(self.bus, topic, waits_for_transactions=True)
-        records = [record async for page in pages for record in page]
+        records = [record async for page in reader.read_topic(self.bus, topic) for record in page]
         return sorted(records, key=lambda record: record.partition)
 
     def worker(self, function: AnyFunction) -> Worker:

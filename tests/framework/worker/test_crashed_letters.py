@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from typing import Any
+from unittest import mock
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -13,12 +14,14 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, wait_until_equal
 
 from sixfold import Context, PermanentError, TableSpec, function
-from sixfold.bus import NewRecord, TopicSpec
+from sixfold.bus import NewRecord, TopicPartition, TopicSpec, reader
 from sixfold.bus.base import Record, RecordTooLargeError
 from sixfold.concurrency import waits
+from sixfold.operations.replay import recording
 from sixfold.testing import LIMITS, Faults, Harness
 from sixfold.testing.faults import InjectedCrashError, _FaultyConsumer
 from sixfold.worker.failures import dead_letters
+from sixfold_functions.serverless.canary import planning
 
 COUNT = 12
 SETTINGS = dataclasses.replace(LIMITS, topics_s=0.05, bus_backoff_s=0.01)
@@ -116,6 +119,12 @@ async def test_two_letters_of_one_record_are_redriven_as_one(numbers: set[int] |
 async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, names: naming.Names) -> None:
     """A killed worker leaves one. A rewind or a redrive would otherwise decide without the letters of other workers."""
     mail = dead_letters.create_placeholder(names("mail"), (names("in"),), None)
+    record = Record("in", 0, 7, 5, None, b"{}", ())
+    partition = TopicPartition(mail.dead_letter_topic, 0)
+
+    async def list_recorded_letters() -> list[object]:
+        return [line async for line in recording._read_dead_letters(bus, mail, [record])]
+
     async with (
         Harness(mail, bus=f"kafka://{kafka_bootstrap}", topics=[TopicSpec(name=names("in"))]) as harness,
         AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("killed")) as killed,
@@ -123,13 +132,24 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
         bus = harness.bus
         await killed.begin_transaction()
         await killed.send_and_wait(mail.dead_letter_topic, b"aborted")
-        await bus.publish([dead_letters.to_dead_letter(mail, Record("in", 0, 7, 5, None, b"{}", ()), 1, ValueError())])
+        await bus.publish([dead_letters.to_dead_letter(mail, record, 1, ValueError())])
         async with dead_letters.DeadLetters(bus, mail) as letters:
             summary = dead_letters.Summary()
             await letters.update_summary(summary)
             assert summary.next_offset == 0, "monitoring does not wait"
             has_waiting = asyncio.create_task(letters.has_waiting())
-            harness_letters = asyncio.create_task(harness.dead_letters(mail))
             await eventually(lambda: any("transaction" in wait.activity for wait in waits.list_current()), "it waits")
+            with mock.patch.object(reader, "read_to_end", wraps=reader.read_to_end) as read_to_end:
+                reads = asyncio.gather(
+                    harness.dead_letters(mail),
+                    harness.client.read(mail.dead_letter_topic, bytes),
+                    list_recorded_letters(),
+                    planning._has_dead_letters(bus, mail, 0, ignored_ids=()),
+                    dead_letters._read_writers(bus, partition),
+                )
+                await eventually(
+                    lambda: reads.done() or sum(partition in call.args[1] for call in read_to_end.mock_calls) >= 5,
+                    "each reader has chosen its end",
+                )
             await killed.abort_transaction()
-            assert (await has_waiting, len(await harness_letters)) == (True, 1)
+            assert (await has_waiting, *map(bool, await reads)) == (True,) * 6

@@ -151,9 +151,9 @@ async def _has_dead_letters(bus: Bus, declaration: Declaration, since_ms: int, *
     partition = TopicPartition(declaration.dead_letter_topic, 0)
     if not partition.topic or not await bus.count_partitions([partition.topic]):
         return False
-    ends = await reader.end_offsets(bus, [partition])
+    ends = await reader.written_end_offsets(bus, [partition])
     async with bus.assign([partition], start=Start("timestamp", since_ms)) as consumer:
-        async for records in reader.read_to_end(consumer, ends):
+        async for records in reader.read_to_end(consumer, ends, stalled_s=reader.TRANSACTION_WAIT_S):
             letters = map(parse_dead_letter, records)
             if any(letter.function == declaration.name and letter.version not in ignored_ids for letter in letters):
                 return True

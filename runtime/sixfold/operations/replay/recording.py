@@ -383,7 +383,7 @@ async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
     partitions = await list_partitions(bus, await output_topics.list_names(bus, function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
-    async for record in reader.read_records(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in reader.read_written(bus, starts):
         headers = dict(record.headers)
         cause = headers.get("ce_causationid") or b""
         if not is_output(record, function.name) or not (cause in causes or cause.startswith(window_causes)):
@@ -399,7 +399,7 @@ async def _read_dead_letters(
     positions = {(record.topic, record.partition, record.offset) for record in records}
     partitions = await list_partitions(bus, [function.dead_letter_topic]) if records else []
     starts = {tp: (await bus.offsets(tp)).start for tp in partitions}
-    async for record in reader.read_records(bus, starts, await reader.end_offsets(bus, partitions)):
+    async for record in reader.read_written(bus, starts):
         letter = dead_letters.parse_dead_letter(record)
         if letter.function == function.name and (letter.topic, letter.partition, letter.offset) in positions:
             error = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message}"

@@ -416,8 +416,6 @@ DROP_CHUNK = 500
 """Dead letters per transaction of `drop`."""
 CHUNK_S = 0.1
 """Duration of one chunk of a rate-limited redrive."""
-TRANSACTION_WAIT_S = 60.0
-"""A worker's transaction times out after 30 s, and a broker looks for such ones every 10 s."""
 
 
 @dataclass(frozen=True)
@@ -520,8 +518,7 @@ def create_reported_placeholder(report: FunctionReport) -> AnyFunction:
 async def _read_writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:
     """Returns the names of the functions with dead letters in `partition`, each with the input topic of its oldest."""
     input_topics: dict[str, str] = {}
-    start, end = await bus.offsets(partition)
-    async for record in reader.read_range(bus, partition, start, end):
+    async for record in reader.read_written(bus, {partition: (await bus.offsets(partition)).start}):
         letter = parse_dead_letter(record)
         input_topics.setdefault(letter.function, letter.topic)
     return input_topics
@@ -615,10 +612,10 @@ class DeadLetters:
             return (await self._bus.offsets(self._tp)).end >= written.end
 
         with waits.Wait(f"waiting for a transaction in {topic}", "Kafka aborts that of a killed worker within 40 s"):
-            if not await waits.poll(self._clock, is_readable, TRANSACTION_WAIT_S):
+            if not await waits.poll(self._clock, is_readable, reader.TRANSACTION_WAIT_S):
                 raise BusUnavailableError(
                     f"expected to read all of {topic}, found a transaction that is still open after "
-                    f"{TRANSACTION_WAIT_S:g} s; if its worker was killed, start the function, and try again"
+                    f"{reader.TRANSACTION_WAIT_S:g} s; if its worker was killed, start the function, and try again"
                 )
 
     def _is_own(self, listed: ListedDeadLetter) -> bool:
