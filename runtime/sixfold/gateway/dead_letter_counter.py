@@ -117,7 +117,7 @@ class DeadLetterCounter:
         if topic not in self._unknown or self._unknown[topic][0] != size:
             self._unknown[topic] = (
                 size,
-                await dead_letters.find_unknown_functions(self._process.require_bus(), (), [topic]),
+                await dead_letters.find_unknown_functions(self._process.require_bus(), (), [topic], is_complete=False),
             )
         return self._unknown[topic][1]
 

@@ -136,7 +136,8 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
         async with dead_letters.DeadLetters(bus, mail) as letters:
             summary = dead_letters.Summary()
             await letters.update_summary(summary)
-            assert summary.next_offset == 0, "monitoring does not wait"
+            unknown = await dead_letters.find_unknown_functions(bus, (), [partition.topic], is_complete=False)
+            assert (summary.next_offset, unknown) == (0, {}), "monitoring does not wait"
             has_waiting = asyncio.create_task(letters.has_waiting())
             await eventually(lambda: any("transaction" in wait.activity for wait in waits.list_current()), "it waits")
             with mock.patch.object(reader, "read_to_end", wraps=reader.read_to_end) as read_to_end:
@@ -145,7 +146,7 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
                     harness.client.read(mail.dead_letter_topic, bytes),
                     list_recorded_letters(),
                     planning._has_dead_letters(bus, mail, 0, ignored_ids=()),
-                    dead_letters._read_writers(bus, partition),
+                    dead_letters.find_unknown_functions(bus, (), [partition.topic]),
                 )
                 await eventually(
                     lambda: reads.done() or sum(partition in call.args[1] for call in read_to_end.mock_calls) >= 5,

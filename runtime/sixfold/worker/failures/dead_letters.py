@@ -483,12 +483,13 @@ class RedriveResult:
 
 
 async def find_unknown_functions(
-    bus: Bus, functions: Collection[AnyFunction], topics: Collection[str] = ()
+    bus: Bus, functions: Collection[AnyFunction], topics: Collection[str] = (), *, is_complete: bool = True
 ) -> dict[str, AnyFunction]:
     """Returns placeholders, by name, for functions that have dead letters but are not among `functions`.
 
     These are event source mappings, or functions of apps that the caller did not load. The name and the input topic of
-    a placeholder come from its oldest dead letter. It searches `topics`, or else all.
+    a placeholder come from its oldest dead letter. It searches `topics`, or else all. See `DeadLetters.iter_letters`
+    for `is_complete`.
     """
     placeholders: dict[str, AnyFunction] = {}
     for topic in sorted(topics or await bus.count_partitions()):
@@ -496,7 +497,8 @@ async def find_unknown_functions(
         # The default topic of a known function is its own, and reading all of it would take long.
         is_default = any(topic == f"{name}.dlq" for name in users)
         if (users or topic.endswith(".dlq")) and not is_default:
-            for name, source in (await _read_writers(bus, TopicPartition(topic, 0))).items():
+            writers = await _read_writers(bus, TopicPartition(topic, 0), is_complete=is_complete)
+            for name, source in writers.items():
                 if name not in users and (name or not users):
                     name = name or topic.removesuffix(".dlq")
                     placeholders[name] = create_placeholder(name, (source,), topic)
@@ -515,10 +517,14 @@ def create_reported_placeholder(report: FunctionReport) -> AnyFunction:
     return create_placeholder(report.function, sources, report.dead_letter_topic or None)
 
 
-async def _read_writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:
+async def _read_writers(bus: Bus, partition: TopicPartition, *, is_complete: bool) -> dict[str, str]:
     """Returns the names of the functions with dead letters in `partition`, each with the input topic of its oldest."""
     input_topics: dict[str, str] = {}
-    async for record in reader.read_written(bus, {partition: (await bus.offsets(partition)).start}):
+    start, end = await bus.offsets(partition)
+    records = (
+        reader.read_written(bus, {partition: start}) if is_complete else reader.read_range(bus, partition, start, end)
+    )
+    async for record in records:
         letter = parse_dead_letter(record)
         input_topics.setdefault(letter.function, letter.topic)
     return input_topics
