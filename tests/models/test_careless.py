@@ -7,6 +7,8 @@ from tests.models import runner
 
 RIGHT_AS_WRITTEN = (1, 4, 7, 20001)
 """Each of the other programs could give a wrong result. Seed 2, like 793, would miss the duplicate of an event without a key."""
+FAULT_SEEDS = {"conflict-skipped": 0, "deletion-skipped": 6}
+"""Seeds that find a planted fault. They are tried first."""
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -20,7 +22,7 @@ def test_a_careless_program_is_right_or_rejected_with_its_cure(seed: int) -> Non
 @pytest.mark.parametrize("mutation", runner.load_mutations("careless"))
 def test_a_planted_silent_skip_is_found(mutation: str) -> None:
     def simulate_until_failure() -> None:
-        for seed in range(50):
+        for seed in (FAULT_SEEDS[mutation], *range(50)):
             runner.simulate("careless", seed, mutation)
 
     with pytest.raises(AssertionError, match=r"missing results|wrong dead letters"):

@@ -7,7 +7,10 @@ from tests.models import runner, worker
 
 RARE_CASES = (242, 347, 510, 1029)
 """Batches with the rows of a dead letter, a rebalance or a crash. The seeds lose their meaning if the generator changes."""
-HOT_KEY_CASES = {
+FAULT_SEEDS = {
+    "conflict-skipped": [28],
+    "deletion-skipped": [8],
+    "no-row-locks": [76],
     "parked-keys-ignored": [1, 4],
     "parked-topics-not-merged": [1, 7],
     "ids-expire-while-waiting": [166, 367],
@@ -19,7 +22,7 @@ HOT_KEY_CASES = {
     "batch-forgotten": [3, 15, 17, 27],
     "batch-not-awaited": [3, 15, 17, 27],
 }
-"""Seeds that find a planted fault."""
+"""Seeds that find a planted fault. They are tried first."""
 
 
 @pytest.mark.integrity
@@ -31,7 +34,7 @@ def test_a_worker_gives_the_results_of_a_sequential_loop(seed: int) -> None:
 @pytest.mark.parametrize("mutation", runner.load_mutations("worker"))
 def test_a_planted_fault_is_found(mutation: str) -> None:
     def simulate_until_failure() -> None:
-        for seed in HOT_KEY_CASES.get(mutation, range(0, 200, worker.KEYED_TABLES_EVERY)):
+        for seed in (*FAULT_SEEDS.get(mutation, ()), *range(0, 200, worker.KEYED_TABLES_EVERY)):
             runner.simulate("worker", seed, mutation)
 
     with pytest.raises(AssertionError, match="differ"):

@@ -14,7 +14,7 @@ from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
 from sixfold.machine import clock as clocks
-from sixfold.testing import Harness, simulation
+from sixfold.testing import LIMITS, Harness, simulation
 from sixfold_events import Event
 
 DEADLINE_S = 30.0
@@ -24,6 +24,8 @@ SYNC_POLL_S = 0.1
 """Plain tests wait for other processes, and each check is a command or a request."""
 SYNC_POLL_MAX_S = 0.5
 CLOCK = clocks.SystemClock()
+QUICK_DISCOVERY = dataclasses.replace(LIMITS, topics_s=0.05)
+"""Workers notice a new or changed topic without the default wait of five seconds."""
 
 
 @overload

@@ -16,7 +16,7 @@ import operator
 import re
 import types
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from sixfold import app_imports
 
@@ -56,22 +56,39 @@ def _describe_function(function: types.FunctionType, application: str, seen: set
     if definition is None:
         return
     code = function.__code__
-    variables = {name: f"#{index}" for index, name in enumerate(_list_variables(definition))}
-    yield from _describe_syntax([definition.args, definition.body], variables)
+    syntax = _read_syntax(definition)
+    yield from syntax.words
     yield from _describe_value(function.__defaults__, application, seen)
 
     scope = dict(function.__globals__)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # it is not assigned yet
             scope[name] = cell.cell_contents
+    for name, attribute in syntax.references:
+        value = scope.get(name)
+        if attribute is None:
+            yield from _describe_value(value, application, seen)
+        elif inspect.ismodule(value) and inspect.isfunction(member := vars(value).get(attribute)):
+            yield from _describe_value(member, application, seen)
+
+
+class _Syntax(NamedTuple):
+    words: tuple[str, ...]
+    references: tuple[tuple[str, str | None], ...]
+    """The names that the body reads, alone or with one of their attributes."""
+
+
+@functools.lru_cache(maxsize=256)  # each start of a worker asks again
+def _read_syntax(definition: _Definition) -> _Syntax:
+    variables = {name: f"#{index}" for index, name in enumerate(_list_variables(definition))}
     body = definition.body if isinstance(definition.body, list) else [definition.body]
+    references: list[tuple[str, str | None]] = []
     for node in (node for statement in body for node in ast.walk(statement)):
         if isinstance(node, ast.Name) and node.id not in variables and not node.id.startswith("__"):
-            yield from _describe_value(scope.get(node.id), application, seen)
+            references.append((node.id, None))
         elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-            module = scope.get(node.value.id)
-            if inspect.ismodule(module) and inspect.isfunction(member := vars(module).get(node.attr)):
-                yield from _describe_value(member, application, seen)
+            references.append((node.value.id, node.attr))
+    return _Syntax(tuple(_describe_syntax([definition.args, definition.body], variables)), tuple(references))
 
 
 def _list_variables(definition: _Definition) -> list[str]:

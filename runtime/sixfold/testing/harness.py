@@ -36,7 +36,7 @@ import msgspec
 
 from sixfold import encryption, errors, publisher
 from sixfold.app import App, list_functions
-from sixfold.bus import open_bus, reader
+from sixfold.bus import Bus, open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.client import async_client, hosting, sync_client
 from sixfold.declaration import key_by, topic_patterns
@@ -241,11 +241,7 @@ class Harness:
         specs = {spec.name: spec for spec in topics}
         default_specs = {cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes}
         self._topics = default_specs | resolve_event_settings(classes, specs, {}) | specs
-        self.bus = (
-            open_bus(bus, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
-            if loop is None
-            else simulation.open_bus(self.data_dir, self.clock)
-        )
+        self.bus = self._create_bus(bus)
         self._has_faults = faults is not None
         self.chaos = Chaos(faults or Faults(), self.bus, self.clock)
         """Injects the faults, and lists those that happened in `chaos.injected`."""
@@ -296,6 +292,13 @@ class Harness:
         self._tasks: list[asyncio.Task[None]] = []
         self._expected_ends: dict[str, int] = {}
         """For each dead-letter topic, the offset below which dead letters are expected."""
+
+    def _create_bus(self, url: str) -> Bus:
+        if simulation.get_loop() is not None:
+            return simulation.open_bus(self.data_dir, self.clock)
+        if url == "embedded:" and self._directory is not None:  # a temporary log need not survive a loss of power
+            return simulation.open_bus(self.data_dir, self.clock, has_server_thread=True)
+        return open_bus(url, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
 
     async def __aenter__(self) -> Self:
         await self.bus.__aenter__()

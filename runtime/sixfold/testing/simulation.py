@@ -157,9 +157,12 @@ class VirtualClock:
         self._start_s += seconds
 
 
-def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:
-    """Returns an embedded bus for the running simulation. Several buses can share a `data_dir`, as processes do."""
-    settings = Settings(has_server_thread=False, synchronous="OFF")
+def open_bus(data_dir: Path, clock: clocks.Clock, *, has_server_thread: bool = False) -> Bus:
+    """Returns an embedded bus that does not sync its log. Several buses can share a `data_dir`, as processes do.
+
+    A simulation serves the log in its own loop. Other tests need `has_server_thread`.
+    """
+    settings = Settings(has_server_thread=has_server_thread, synchronous="OFF")
     return EmbeddedBus(data_dir / "bus", clock=clock, settings=settings)
 
 

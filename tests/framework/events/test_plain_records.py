@@ -16,7 +16,7 @@ import pydantic
 import pytest
 from structlog.testing import capture_logs
 from tests.support.timeouts import HANG_TIMEOUT_S
-from tests.support.waiting import eventually
+from tests.support.waiting import QUICK_DISCOVERY, eventually
 
 from sixfold import Batch, BatchContext, Context, Event, SyncContext, Tombstone, Tumbling, errors, function
 from sixfold.bus import Cleanup, NewRecord, TopicSpec
@@ -238,7 +238,9 @@ async def test_records_are_routed_to_topics_that_are_created_at_their_first_use(
     ],
 )
 async def test_an_output_without_a_clear_place_stops_the_function(options: Any, call: Any, message: str) -> None:
-    async with Harness(function(name="f", **{"on": "in", "emits": "out", **options})(call)) as harness:
+    async with Harness(
+        function(name="f", **{"on": "in", "emits": "out", **options})(call), limits=QUICK_DISCOVERY
+    ) as harness:
         await harness.publish({"a": 1}, topic="in")
         with pytest.raises(errors.DeclarationError, match=message):
             await harness.until_idle()
@@ -548,7 +550,7 @@ async def test_a_join_of_plain_topics_and_a_class_shares_rows_by_key() -> None:
 
 @pytest.mark.parametrize("pattern", ["logs.*", re.compile(r"LOGS\.(web|db|errors)", re.IGNORECASE)])
 async def test_a_pattern_reads_later_topics_but_not_the_own_output(pattern: Any) -> None:
-    async with Harness(declare_identity(str, on=pattern, emits="logs.errors")) as harness:
+    async with Harness(declare_identity(str, on=pattern, emits="logs.errors"), limits=QUICK_DISCOVERY) as harness:
         await harness.until_idle()
         for topic in ("logs.web", "logs.db"):
             await harness.publish(topic, topic=topic, key="k")

@@ -14,7 +14,7 @@ from rich.text import Text
 from structlog.testing import capture_logs
 from tests.framework.gateway.test_monitoring import WORK, StatusProbe, report
 from tests.framework.sample_events import Order
-from tests.support.waiting import eventually
+from tests.support.waiting import QUICK_DISCOVERY, eventually
 
 from sixfold import Event, Retry, Run, StepContext, function, step, workflow
 from sixfold.bus.base import Record, TopicPartition, TopicSpec
@@ -130,7 +130,7 @@ async def test_a_worker_names_a_failing_key_and_notices_a_shorter_retention() ->
         raise ConnectionError
 
     clock = ManualClock()
-    async with Harness(deliver, clock=clock) as harness:
+    async with Harness(deliver, clock=clock, limits=QUICK_DISCOVERY) as harness:
         await harness.publish(Order(number=1), Order(number=1))
         worker = harness.worker(deliver)
 

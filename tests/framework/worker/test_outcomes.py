@@ -10,7 +10,7 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.support.letters import read_counts
-from tests.support.waiting import wait_until_equal
+from tests.support.waiting import QUICK_DISCOVERY, wait_until_equal
 
 from sixfold import Batch, Context, Event, Retry, TemporaryError, Tumbling, function, outcomes
 from sixfold.bus.base import Cleanup, NewRecord, TopicSpec
@@ -138,7 +138,7 @@ async def test_an_id_with_other_content_is_a_copy_only_if_it_is_derived(
     source: str, is_copy: bool, is_batch: bool
 ) -> None:
     job = declare(add_up, tables="totals", is_batch=is_batch)
-    async with Harness(job) as harness:
+    async with Harness(job, limits=QUICK_DISCOVERY) as harness:
         await deliver(harness, *(pay("a", cents, ce_id="1", ce_source=source) for cents in (100, 100, 50)))
         assert await harness.table(job, "totals") == {"a": 100}
         assert len(await harness.dead_letters(job)) == (not is_copy)
@@ -215,12 +215,12 @@ async def test_a_deletion_is_a_dead_letter_until_a_handler_with_tables_takes_it(
     options: dict[str, Any], is_batch: bool, tmp_path: Any
 ) -> None:
     job = declare(add_up, tables="totals", is_batch=is_batch, **options)
-    async with Harness(job, data_dir=tmp_path) as harness:
+    async with Harness(job, data_dir=tmp_path, limits=QUICK_DISCOVERY) as harness:
         await deliver(harness, pay("a"), to_record("a", None), pay("b"))
         (letter,) = await harness.dead_letters(job)
         assert "| None" in letter.error_message
     cured = declare(add_up, dict | None, tables="totals", is_batch=is_batch, **options)
-    async with Harness(cured, data_dir=tmp_path) as harness:
+    async with Harness(cured, data_dir=tmp_path, limits=QUICK_DISCOVERY) as harness:
         await redrive(harness, cured)
         assert await harness.table(cured, "totals") == {"b": 1}
 

@@ -23,7 +23,7 @@ from tests.framework.sample_events import (
     wait_until_committed,
 )
 from tests.support.timeouts import HANG_TIMEOUT_S
-from tests.support.waiting import CLOCK, deliver, eventually
+from tests.support.waiting import CLOCK, QUICK_DISCOVERY, deliver, eventually
 from tests.support.wrapped import WrappedBus
 
 from sixfold import Batch, BatchContext, Breaker, Context, Event, Retry, TemporaryError, function
@@ -58,7 +58,7 @@ async def run(harness: Harness, *functions: AnyFunction) -> AsyncIterator[asynci
 
 async def test_a_function_waits_for_its_deleted_topic() -> None:
     clock = ManualClock()
-    async with Harness(billing, clock=clock) as harness:
+    async with Harness(billing, clock=clock, limits=QUICK_DISCOVERY) as harness:
         await harness.stop()
         await harness.bus.delete_topic("shop.orders")
         with capture_logs() as logs:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from tests.support.buses import BusLocation
 from tests.support.naming import Names
-from tests.support.waiting import eventually
+from tests.support.waiting import QUICK_DISCOVERY, eventually
 
 from sixfold import Event, PermanentError, Run, outcomes, workflow
 from sixfold.bus.base import NewRecord
@@ -119,7 +119,7 @@ async def test_a_second_start_is_a_copy_or_a_dead_letter(
 
 @pytest.mark.parametrize(("source", "cents", "is_copy"), [("/a", 1, True), ("/a", 2, False), ("/functions/f", 2, True)])
 async def test_a_repeated_signal_is_a_copy_or_a_dead_letter(source: str, cents: int, *, is_copy: bool) -> None:
-    async with Harness(FLOW) as harness:
+    async with Harness(FLOW, limits=QUICK_DISCOVERY) as harness:
         await send(harness, Paid(cents=1), f"{source}/1")
         await send(harness, Paid(cents=cents), f"{source}/1")
         assert (count_copies(harness), len(await harness.dead_letters(FLOW))) == (is_copy, not is_copy)
@@ -140,7 +140,7 @@ async def test_a_redriven_start_replaces_only_a_run_that_has_ended(bus_location:
     async def flow(order: Any, run: Run) -> int:
         return order.cents + (await run.receive(Settled)).cents
 
-    async with Harness(flow, bus=bus_location.url) as harness:
+    async with Harness(flow, bus=bus_location.url, limits=QUICK_DISCOVERY) as harness:
         handle = harness.client.get_run(flow, "ada")
         await harness.publish(Wanted(cents=100), Wanted(cents=200))
         await harness.until_idle()
@@ -162,7 +162,7 @@ async def test_a_redriven_start_replaces_only_a_run_that_has_ended(bus_location:
 
 
 async def test_a_redrive_does_not_replace_a_run_that_can_be_resumed() -> None:
-    async with Harness(FLOW) as harness:
+    async with Harness(FLOW, limits=QUICK_DISCOVERY) as harness:
         await harness.publish(Order(cents=-1), Order(cents=200))
         await harness.until_idle()
         await redrive(harness, FLOW)
@@ -174,12 +174,12 @@ async def test_a_redrive_does_not_replace_a_run_that_can_be_resumed() -> None:
 
 
 async def test_a_redrive_follows_a_corrected_id_field(tmp_path: Path) -> None:
-    async with Harness(FLOW, data_dir=tmp_path) as harness:
+    async with Harness(FLOW, data_dir=tmp_path, limits=QUICK_DISCOVERY) as harness:
         await harness.publish(Order(cents=100, number="1"), Order(cents=200, number="2"), Order(cents=300, number="3"))
         await harness.until_idle()
         await harness.dead_letters(FLOW)
     corrected = declare(by="number")
-    async with Harness(corrected, data_dir=tmp_path) as harness:
+    async with Harness(corrected, data_dir=tmp_path, limits=QUICK_DISCOVERY) as harness:
         await redrive(harness, corrected)
         await harness.publish(Paid(cents=2, number="2"), Paid(cents=3, number="3"))
         await harness.until_idle()
