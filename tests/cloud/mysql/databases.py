@@ -151,6 +151,16 @@ def query(connection: pymysql.Connection[Any], statement: str) -> list[tuple[Any
         return list(cursor.fetchall())
 
 
+def is_closed(connection: pymysql.Connection[Any]) -> bool:
+    """Asks in a new thread. After a failed write, `ssl` repeats its error in that thread's next read of any connection."""
+    try:
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            pool.submit(query, connection, "SELECT 1").result()
+    except pymysql.OperationalError, pymysql.InterfaceError:
+        return True
+    return False
+
+
 def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
     """Makes a database. It is patient with its primary, because the machine may be overloaded."""
     small = ("--buffer-pool-mb", "32", "--failover-ms", "5000", "--port", free_port())

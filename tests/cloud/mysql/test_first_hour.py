@@ -25,7 +25,7 @@ import pymysql
 import pytest
 from bench.runtime import environments
 from tests.cloud.mysql import databases
-from tests.cloud.mysql.databases import Database
+from tests.cloud.mysql.databases import Database, is_closed
 from tests.conftest import missing
 from tests.framework.cli import commands
 from tests.support import archives, brokers, trixie
@@ -182,11 +182,6 @@ def test_an_open_connection_keeps_no_withdrawn_privilege(shop: Database) -> None
         "watcher": ("shop", "revoke watcher --monitor"),
         "promoted": ("shop", "grant promoted --role owner"),
     }
-
-    def is_closed(connection: pymysql.Connection[Any]) -> bool:
-        with contextlib.suppress(pymysql.MySQLError):
-            return not databases.query(connection, "SELECT 1")
-        return True
 
     passwords = {}
     for user, (schema, _) in withdrawals.items():

@@ -14,7 +14,7 @@ from typing import Any
 import pymysql
 import pytest
 from tests.cloud.mysql import databases
-from tests.cloud.mysql.databases import Database, query
+from tests.cloud.mysql.databases import Database, is_closed, query
 from tests.conftest import missing
 from tests.framework.cli.commands import Sixfold
 from tests.support import disks
@@ -23,14 +23,6 @@ from tests.support.waiting import eventually_sync
 from sixfold_functions.mysql.endpoint import proxy_protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
-
-
-def is_closed(connection: pymysql.Connection[Any]) -> bool:
-    try:
-        query(connection, "DO 0")
-    except pymysql.OperationalError:
-        return True
-    return False
 
 
 def diagnose(database: Database) -> str:
@@ -48,6 +40,7 @@ def test_a_connection_to_the_replicas_address_does_not_stay_at_a_primary(shop: D
         assert f"server {replica['server']} of shop is" in diagnose(shop)
         shop.sixfold.run_ok("start", process)
         eventually_sync(lambda: is_closed(fallback), "the connection to the primary is closed")
+    assert '"state":"primary, 0 ms behind"' in (shop.sixfold.data_dir / "logs/mysql.endpoint.shop.log").read_text()
     with shop.connect(port=port) as reader:
         shop.sixfold.run_ok("mysql", "promote", "shop")
         assert is_closed(reader)

@@ -107,6 +107,13 @@ class Routes:
         targets = self.targets(kind)
         return bool(targets) and server not in targets
 
+    def describe(self, server: str) -> str:
+        """Returns what is known of `server`, for the log."""
+        if server not in self._reports:
+            return f"silent for over {self._silence_s:g} s"
+        report, _ = self._reports[server]
+        return f"{report.role}, {report.lag_ms:,} ms behind"
+
     def get_binlog_address(self, server: str) -> Address:
         """Returns the address of the binlog server of `server`, which must not be deposed."""
         report, _ = self._reports[server]
@@ -305,6 +312,15 @@ class Endpoint:
     def _close_misrouted(self) -> None:
         for (kind, server), clients in self._clients.items():
             if clients and self._routes.should_close(kind, server):
+                structlog.get_logger().info(
+                    "closing connections, because their server no longer suits them",
+                    action="mysql.endpoint.rerouted",
+                    database=self._database.name,
+                    server=server,
+                    state=self._routes.describe(server),
+                    kind=kind,
+                    connections=len(clients),
+                )
                 for client in clients:
                     client.transport.abort()
 
