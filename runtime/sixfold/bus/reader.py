@@ -188,10 +188,12 @@ async def read_records(
 async def read_written(bus: Bus, starts: Mapping[TopicPartition, int]) -> AsyncGenerator[Record]:
     """Yields all stored records from `starts` on. It waits for an open transaction, which hides those after it."""
     ends = await written_end_offsets(bus, list(starts))
-    async with contextlib.aclosing(read_pages(bus, starts, ends, stalled_s=TRANSACTION_WAIT_S)) as pages:
-        async for page in pages:
-            for record in page:
-                yield record
+    topics = ", ".join(sorted({partition.topic for partition in starts}))
+    with Wait(f"reading {topics}", "an open transaction delays this until it ends"):
+        async with contextlib.aclosing(read_pages(bus, starts, ends, stalled_s=TRANSACTION_WAIT_S)) as pages:
+            async for page in pages:
+                for record in page:
+                    yield record
 
 
 def read_range(bus: Bus, partition: TopicPartition, start: int, end: int) -> AsyncGenerator[Record]:

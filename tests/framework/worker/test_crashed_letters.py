@@ -152,5 +152,6 @@ async def test_an_open_transaction_hides_no_later_letter(kafka_bootstrap: str, n
                     lambda: reads.done() or sum(partition in call.args[1] for call in read_to_end.mock_calls) >= 5,
                     "each reader has chosen its end",
                 )
+                assert f"reading {partition.topic}" in [wait.activity for wait in waits.list_current()]
             await killed.abort_transaction()
             assert (await has_waiting, *map(bool, await reads)) == (True,) * 6
